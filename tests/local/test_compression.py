@@ -10,7 +10,6 @@ def test_updates_are_smaller_and_train_the_model(runs, upload, share):
     runs.job.write_text((REPOSITORY / "examples/numpy.yaml").read_text())
     done = runs.run("--rounds", "3", "--set", f"spec.transport.upload={upload}")
     assert done.exit_code == 0, done.stderr
-    updates = done.named("update")
-    first = next(update["bytes"] for update in updates if update["round"] == 0)
-    assert {update["bytes"] < share * first for update in updates if update["round"]} == {True}
+    complete = (done.run_dir / "model.safetensors").stat().st_size
+    assert {event["bytes"] < share * complete for event in done.events if event["event"] == "update"} == {True}
     assert done.summary["metrics"]["accuracy"] > 0.9
