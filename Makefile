@@ -24,7 +24,7 @@ $(VENV)/.base: pyproject.toml requirements.lock hatch_build.py fedcore/aggregati
 
 $(VENV)/.torch: $(VENV)/.base
 	@echo "Installing PyTorch for this machine: about 200 MB without an NVIDIA GPU, and 3 GB with one." && \
-	{ $(PROGRESS) --torch-backend auto '.[torch,report]' || { echo "That did not work. Installing the build that the package index has, about 3 GB on Linux." && $(PROGRESS) '.[torch,report]'; }; } && touch $@
+	{ $(PROGRESS) '.[torch,report]' --torch-backend auto || { echo "That did not work. Installing the build that the package index has, about 3 GB on Linux." && $(PROGRESS) '.[torch,report]'; }; } && touch $@
 
 $(VENV)/.dev: $(VENV)/.torch
 	$(INSTALL) '.[torch,operator,report,tensorboard,mlflow,tables]' --group dev && touch $@
