@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import yaml
 
+from fedcore.file_sync import sync_directory
 from fedcore.log import log_event
 from fedcore.report.run_directory import write_atomically
 from fedcore.secure_aggregation.cohort import SumContext
@@ -102,11 +103,7 @@ class MaskedUpdates:
 
     def _save(self, state: MemberState) -> None:
         write_atomically(self._state, state.model_dump_json(), mode=0o600)
-        descriptor = os.open(self._state.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)  # else a power failure could bring the old file back
-        finally:
-            os.close(descriptor)
+        sync_directory(self._state.parent)
 
 
 def demand_masks(welcome: Welcome) -> None:

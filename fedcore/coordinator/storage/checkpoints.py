@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import xxhash
 
 from fedcore.aggregation import PIECE_BYTES, Checked, Rejected, StoredFile, check_file
+from fedcore.file_sync import sync_directory
 
 if TYPE_CHECKING:
     import io
@@ -237,11 +238,7 @@ class CheckpointStore:
         return part.open("wb+", buffering=0)
 
     def _sync_folder(self) -> None:
-        descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            self._sync(partial(os.fsync, descriptor))
-        finally:
-            os.close(descriptor)
+        self._sync(partial(sync_directory, self._folder))
 
     def _sync(self, *calls: Callable[[], None]) -> None:
         """Make the calls at the same time: the disk then does them together."""
