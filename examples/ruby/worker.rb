@@ -5,6 +5,7 @@
 require "json"
 require "securerandom"
 require "xmlrpc/client"
+require_relative "masked_sum"
 
 # The model: 784 inputs, hidden units with ReLU, 10 outputs. It trains on one image at a time. All tensors are flat arrays in row order.
 class Perceptron
@@ -45,9 +46,11 @@ class Perceptron
   def to_safetensors
     header = JSON.generate(@header)
     header += " " * (-header.bytesize % 8)
-    in_order = @tensors.sort_by { |name, _| @header[name]["data_offsets"] }
-    [header.bytesize].pack("Q<") + header.b + in_order.map { |_, values| values.pack("e*") }.join
+    [header.bytesize].pack("Q<") + header.b + values.pack("e*")
   end
+
+  # Returns all weights in the order of the file.
+  def values = @tensors.sort_by { |name, _| @header[name]["data_offsets"] }.flat_map(&:last)
 end
 
 # Asks the coordinator for tasks and carries them out.
@@ -60,7 +63,7 @@ class Worker
     @url, @images = url, images
     @hello = { "protocol" => "1", "name" => ENV.fetch("FEDCORE_NAME", "worker-#{ENV.fetch('FEDCORE_INDEX', 'ruby')}"),
                "attempt" => Integer(ENV.fetch("FEDCORE_ATTEMPT", "1")), "instance" => SecureRandom.hex(16),
-               "samples" => images.size, "client" => "ruby/#{RUBY_VERSION}", "tasks" => ["train"] }
+               "samples" => images.size, "client" => "ruby/#{RUBY_VERSION}", "tasks" => %w[train sum] }
     @hello["index"] = Integer(ENV["FEDCORE_INDEX"]) if ENV["FEDCORE_INDEX"]
     @hello["token"] = File.read(ENV["FEDCORE_TOKEN_FILE"]).strip if ENV["FEDCORE_TOKEN_FILE"]
     @last = nil # the last update; it is submitted again if the coordinator repeats its task
@@ -71,6 +74,7 @@ class Worker
       task = call("next_task", @heartbeat_seconds || 1.0) # each call also counts as a heartbeat
       case task["kind"]
       when "train" then deliver(task)
+      when "sum" then add_up(task)
       when "stop" then return %w[QuorumLost QuorumUnreachable].include?(task["reason"]) ? 3 : 0
       end
     rescue XMLRPC::FaultException => fault
@@ -86,16 +90,51 @@ class Worker
     key = [task["round"], task["base"]["id"]]
     unless @last && @last[0] == key
       @last = nil
-      update = train(task) or return # superseded: the round is over
-      @last = [key, update]
+      trained = train(task) or return # superseded: the round is over
+      @last = [key, *trained]
     end
-    reply = call("submit", task["round"], @last[1])
+    _, report, base, model = @last
+    reply = call("submit", task["round"], report.merge(encode(task["round"], base, model)))
     warn "round #{task['round']}: #{reply['result']} #{reply['reason']}"
     @last = nil if reply["result"] == "rejected"
   end
 
+  # Returns the update as the job wants it: weights, changes on a grid, or the keys with which those will be masked.
+  def encode(round, base, model)
+    return { "weights" => XMLRPC::Base64.new(model.to_safetensors) } unless @grid
+
+    changes = model.values.zip(Perceptron.new(base).values).map { |new, old| new - old }
+    return { "rejection" => "non_finite" } unless changes.all?(&:finite?)
+    return { "rejection" => "out_of_range" } if changes.map(&:abs).max > @grid["max_change"]
+    return { "rejection" => "norm" } if Math.sqrt(changes.sum(&:abs2)) > @grid.fetch("max_norm", Float::INFINITY)
+
+    words = changes.map { |change| Math.ldexp(change * @images.size, -@grid["exponent"]).round(half: :even) }
+    @sum ? { "sum" => { "offer" => @sum.offer(round, OpenSSL::Digest.hexdigest("SHA256", base), words) } } : { "weights" => pack(words) }
+  end
+
+  def pack(words) = XMLRPC::Base64.new(words.map { |word| [word % 2**64].pack("Q<")[0, @grid["width"] / 8] }.join)
+
+  # Does one step of a masked sum.
+  def add_up(task)
+    order, update = task["sum"], { "base" => task["base"]["id"] }
+    update["sum"] =
+      case @last && @sum.keys? && order["step"]
+      when "share" then { "boxes" => @sum.share(order["cohort"]) }
+      when "upload"
+        cohort, words = @sum.hide(order["boxes"])
+        update.merge!(@last[1], "weights" => pack(words))
+        { "cohort" => cohort }
+      when "agree" then { "signature" => @sum.agree(order["counted"]) }
+      when "open" then { "shares" => @sum.open(*order.values_at("counted", "signatures", "boxes")) }
+      else { "unable" => true } # an earlier process had the keys
+      end
+    call("submit", task["round"], update)
+  end
+
+  # Returns the report, the file that the training started from, and the trained model.
   def train(task)
-    model = Perceptron.new(call("weights", task["base"]["version"]))
+    base = call("weights", task["base"]["version"])
+    model = Perceptron.new(base)
     began = beat = now
     count = [(task["work"]["epochs"] * @images.size).round, 1].max
     order = Array.new(count.fdiv(@images.size).ceil) { |lap| @images.shuffle(random: Random.new(task["seed"] + lap)) }
@@ -106,8 +145,7 @@ class Worker
       end
       model.learn(pixels, label)
     end
-    { "base" => task["base"]["id"], "samples" => @images.size, "metrics" => {}, "train_loss" => loss / count,
-      "seconds" => now - began, "weights" => XMLRPC::Base64.new(model.to_safetensors) }
+    [{ "base" => task["base"]["id"], "samples" => @images.size, "train_loss" => loss / count, "seconds" => now - began }, base, model]
   end
 
   # Calls a method with the current session. If the coordinator is busy or does not answer, retries after random, growing pauses.
@@ -131,6 +169,8 @@ class Worker
   def register
     welcome = @client.call("fedcore.register", @hello)
     @session, @heartbeat_seconds = welcome.values_at("session", "heartbeat_seconds")
+    @grid ||= welcome["grid"]
+    @sum ||= MaskedSum.new(welcome) if welcome["masking"]
   end
 
   def now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
@@ -150,4 +190,6 @@ begin
   exit Worker.new(ARGV[0], images).run
 rescue XMLRPC::FaultException => fault
   abort_with(2, "refused: #{fault.faultString}")
+rescue MaskedSum::Refused => lie
+  abort_with(2, "secure aggregation refused: #{lie.message}")
 end

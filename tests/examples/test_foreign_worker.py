@@ -105,10 +105,12 @@ def own_images(path):
     return path
 
 
-def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):
+def train_together(ruby, spawn, tmp_path, replicas=2, more=""):
+    """Run the job with Ruby as worker 1, and return its run directory."""
+    tmp_path.mkdir(exist_ok=True)
     job, key, run_dir = tmp_path / "job.yaml", tmp_path / "token.key", tmp_path / "run"
-    job.write_text(JOB)
-    tokens = [tmp_path / f"worker-{index}.token" for index in range(2)]
+    job.write_text(JOB.replace("replicas: 2", f"replicas: {replicas}") + more)
+    tokens = [tmp_path / f"worker-{index}.token" for index in range(replicas)]
     for index, token in enumerate(tokens):
         token.write_text(
             subprocess.run([FEDCORE, "token", key, str(index)], stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout
@@ -118,19 +120,35 @@ def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):
     listening = coordinator.seen("listening ")
     url = next(field.removeprefix("url=") for field in listening.split() if field.startswith("url=")).strip('"')
 
-    ours = spawn(
-        *(FEDCORE, "worker", "--coordinator", url, "--index", "0", "--token-file", str(tokens[0])),
-        *("--entrypoint", "fedcore.tasks.mnist:numpy_task"),
-    )
+    ours = [
+        spawn(
+            *(FEDCORE, "worker", "--coordinator", url, "--index", str(index), "--token-file", str(tokens[index])),
+            *("--entrypoint", "fedcore.tasks.mnist:numpy_task"),
+        )
+        for index in range(replicas)
+        if index != 1
+    ]
     foreign = spawn(
         *(ruby, str(ROOT / "examples/ruby/worker.rb"), url, str(own_images(tmp_path / "images.csv"))),
         FEDCORE_INDEX="1",
         FEDCORE_TOKEN_FILE=str(tokens[1]),
     )
-    assert coordinator.wait() == 0, "".join(coordinator.lines + foreign.lines)
-    assert ours.wait() == 0, "".join(ours.lines)
-    assert foreign.wait() == 0, "".join(foreign.lines)
+    for process in (foreign, coordinator, *ours):
+        assert process.wait() == 0, "".join(process.lines)
+    return run_dir
 
+
+@pytest.mark.timeout(300)
+def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, tmp_path):
+    grid = "  transport: {upload: fixed40, maxSamples: 1000}\n"
+    plain = train_together(ruby, spawn, tmp_path / "plain", 3, grid)
+    masked = train_together(ruby, spawn, tmp_path / "masked", 3, grid + "  security: {secureAggregation: {mode: required}}\n")
+    assert (masked / "model.safetensors").read_bytes() == (plain / "model.safetensors").read_bytes()
+    assert json.loads((masked / "summary.json").read_text())["metrics"]["accuracy"] > 0.5
+
+
+def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):
+    run_dir = train_together(ruby, spawn, tmp_path)
     events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
     updates = [event for event in events if event["event"] == "update"]
     assert sorted((update["round"], update["worker"], update["result"]) for update in updates) == [
