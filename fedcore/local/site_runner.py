@@ -34,7 +34,7 @@ from fedcore.wire.errors import RpcFaultError
 from fedcore.wire.protocol import HUB_PATH
 from fedcore.worker.client import Client
 from fedcore.worker.errors import CaFileError, HttpStatusError, TransientError
-from fedcore.worker.exit_status import ExitReason
+from fedcore.worker.exit_status import ExitReason, after_stop
 from fedcore.worker.site_identity import prove_identity
 from fedcore.worker.site_policy import REFUSED, Hub, Limits, SitePolicy, read_policy, write_audit
 
@@ -315,9 +315,13 @@ class SiteRunner:
             job = self._jobs.setdefault(name, _Job(name, hub, offer))
             self._check_contested(job, offer)
             job.offer, job.installed = offer, code_sha256(offer.entrypoint)
-            over = (self._directory / name / REPORT).exists() or (offer.phase in {Phase.SUCCEEDED, Phase.FAILED} and not job.running)
+            reported = (self._directory / name / REPORT).exists()
+            over = reported or (offer.phase in {Phase.SUCCEEDED, Phase.FAILED} and not job.running)
             if over and job.state != "ended":
                 job.state, job.why = "ended", offer.phase
+                if (self._directory / name).is_dir() and not reported:  # no worker was there to hear of the end
+                    job.result = after_stop(offer.phase).message
+                    self._conclude(job)
         for job in [job for job in self._jobs.values() if job.hub == hub]:
             job.offered = job.id in offered
             if offers is not None and not job.offered:

@@ -1,10 +1,12 @@
 """What a site makes of the jobs that are offered to it."""
 
+import json
+
 import pytest
 
-from fedcore.local.site_runner import Approval, decide, narrow
+from fedcore.local.site_runner import Approval, SiteRunner, SiteSettings, decide, narrow
 from fedcore.offers import Offer
-from fedcore.worker.site_policy import SitePolicy
+from fedcore.worker.site_policy import Hub, SitePolicy
 
 CODE = "c" * 64
 TERMS = {"entrypoint": "a:b", "parameters": {"rate": "any"}, "rounds": 10, "epochs": 2, "algorithm": "fedavg"}
@@ -76,3 +78,16 @@ def test_a_site_that_demands_masks_takes_part_in_no_other_job():
     assert decide(rules, masked, CODE, None, started=0, deviated=0).state == "approved"
     assert masked.spec_sha256 != OFFER.spec_sha256
     assert narrow(policy(), policy().jobs[0], masked, CODE).jobs[0].secure_aggregation == "required", "what was offered is demanded"
+
+
+@pytest.mark.parametrize("took_part", [True, False])
+def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took_part):
+    runner = SiteRunner(SiteSettings(tmp_path / "hospital.key", tmp_path / "site.yaml", tmp_path))
+    hub = Hub(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+    runner._take_answer(hub, ((OFFER,), ""))
+    (job,) = runner._jobs
+    if took_part:
+        (tmp_path / job).mkdir()
+    runner._take_answer(hub, ((OFFER.model_copy(update={"phase": "Succeeded"}),), ""))
+    reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/report.json")]
+    assert [(one["result"], one["model"]) for one in reports] == [("the job has ended: Succeeded", None)] * took_part
