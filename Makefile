@@ -10,7 +10,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-long examples e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional dashboards-pictures
+.PHONY: help run numpy bench test test-long examples e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -39,7 +39,7 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 numpy: $(VENV)/.base ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
-test: lint types imports optional ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
+test: lint types imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
 	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses auto --maxprocesses 4 --dist loadfile
 	@$(if $(CI),$(MAKE) --no-print-directory e2e,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
 
@@ -50,7 +50,7 @@ test-long: $(VENV)/.dev optional programs examples ## Run the tests that take mi
 examples: $(EXAMPLES)/.done ## Run the templates of `fedcore init` that need further packages, in an environment of their own
 	$(EXAMPLES)/bin/python -m pytest -m examples --timeout 600 tests/examples
 
-e2e: $(VENV)/.dev optional programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
+e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
 	$(BIN)/python -m pytest -m "(apiserver or e2e) and not long"
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it
@@ -68,6 +68,10 @@ images: ## Build the images with buildah; REGISTRY=... PUSH=1 pushes them; TAG, 
 optional: ## Install optional programs for some tests, with apt
 	@tests/install_programs.sh
 
+# With PYTHONDONTWRITEBYTECODE, each of the many processes that tests start would compile FedCore again.
+bytecode: $(VENV)/.base
+	@$(BIN)/python -m compileall -q -x /templates/ fedcore operator
+
 lint: $(VENV)/.dev ## Check rules and format with ruff
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 
@@ -78,7 +82,7 @@ imports: $(VENV)/.dev ## Check imports between packages with import-linter
 	$(BIN)/lint-imports
 
 format: $(VENV)/.dev ## Apply ruff's fixes and format
-	$(BIN)/ruff check --fix . && $(BIN)/ruff format .
+	$(BIN)/ruff check --fix-only . && $(BIN)/ruff format . && $(BIN)/ruff check .
 
 bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about ten minutes
 	$(BIN)/python -m bench table
