@@ -2,7 +2,7 @@
 
 There are two steps, so that the slow first one is cached if only code changes:
 
-    install.py dependencies [--extra NAME] [--from-base PACKAGE ...]
+    install.py dependencies [--extra NAME ...] [--from-base PACKAGE ...]
     install.py package
 
 /opt/fedcore contains neither pip nor the build backend. Every package that is downloaded, those that build included, must have a hash of
@@ -25,7 +25,7 @@ PACKAGE_LIST = TARGET / "sbom.cdx.json"
 """Python packages of the image, as CycloneDX."""
 
 
-def dependencies(extra: str, from_base: list[str]) -> None:
+def dependencies(extras: list[str], from_base: list[str]) -> None:
     """Create the environment and install the dependencies."""
     see_base = ["--system-site-packages"] if from_base else []
     _run(sys.executable, "-m", "venv", "--without-pip", *see_base, TARGET)
@@ -33,7 +33,7 @@ def dependencies(extra: str, from_base: list[str]) -> None:
     described = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
     project = described["project"]
     _install(TOOLS, described["dependency-groups"]["images"])
-    wanted = project["dependencies"] + (project["optional-dependencies"][extra] if extra else [])
+    wanted = project["dependencies"] + [requirement for extra in extras for requirement in project["optional-dependencies"][extra]]
     _install(TARGET, [requirement for requirement in wanted if _name(requirement) not in from_base])
     # Tests are a fifth of numpy.
     for tests in [path for path in TARGET.glob("lib/python*/site-packages/numpy/**/tests") if path.is_dir()]:
@@ -91,7 +91,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     steps = parser.add_subparsers(dest="step", required=True)
     step = steps.add_parser("dependencies")
-    step.add_argument("--extra", default="")
+    step.add_argument("--extra", nargs="*", default=[])
     step.add_argument("--from-base", nargs="*", default=[])
     steps.add_parser("package")
     arguments = parser.parse_args()

@@ -1,6 +1,6 @@
 # A worker. Build from the repository's root; `make images` does.
 #   BASE_IMAGE  any image with Python >= 3.11, its venv module and libstdc++
-#   TORCH_FROM  pypi: torch and torchvision from PyPI, with CUDA, about 6 GB;
+#   TORCH_FROM  pypi: torch and torchvision from PyPI, with CUDA, about 6 GB, and what spec.privacy needs;
 #               base: torch, torchvision and numpy of the base image, for example Debian's python3-torch;
 #               none: only numpy
 ARG BASE_IMAGE=docker.io/library/python:3.12-slim
@@ -11,7 +11,7 @@ WORKDIR /src
 COPY images/install.py pyproject.toml requirements.lock ./
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
     case "${TORCH_FROM}" in \
-      pypi) python3 install.py dependencies --extra torch ;; \
+      pypi) python3 install.py dependencies --extra torch privacy ;; \
       base) python3 install.py dependencies --extra torch --from-base torch torchvision numpy ;; \
       none) python3 install.py dependencies ;; \
       *) echo "TORCH_FROM must be pypi, base or none" >&2; exit 2 ;; \

@@ -1,0 +1,93 @@
+"""Compute the epsilon of DP-SGD, and the noise for a given epsilon. Neighbouring data sets differ by adding or removing one record.
+
+References
+----------
+Doroshenko, Ghazi, Kamath, Kumar and Manurangsi, Connect the Dots: Tighter Discrete Approximations of Privacy Loss Distributions, PETS 2022,
+arXiv:2207.04380, as implemented by the package dp-accounting. Its estimate is an upper bound.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from functools import lru_cache, reduce
+from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from fedcore.privacy.errors import AccountingError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_LEAST_NOISE, _MOST_NOISE = 0.5, 4096.0
+"""Range of the noise multiplier. With less, the accountant's time and memory grow quickly."""
+_MOST_STEPS = 10**6
+"""Most steps in a plan. It bounds what a coordinator can make the accountant compute."""
+_TOLERANCE = 1.002
+"""How much more noise than necessary `calibrate_noise` may return."""
+
+
+class GaussianSteps(BaseModel):
+    """Steps of the Poisson-sampled Gaussian mechanism. Steps are kept instead of their epsilons, whose sum would be far too large."""
+
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+
+    sampling_rate: float = Field(gt=0, le=1)
+    """Probability of each record to be in a batch."""
+    noise_multiplier: float = Field(ge=_LEAST_NOISE)
+    """Standard deviation of the noise, divided by the largest norm of one record's gradient."""
+    steps: int = Field(ge=1)
+
+
+def compute_epsilon(history: Iterable[GaussianSteps], delta: float) -> float:
+    """Return the epsilon of all these steps together at ``delta``; 0 if there are none.
+
+    Raises
+    ------
+    AccountingError
+        The accountant is not installed.
+    """
+    totals: Counter[tuple[float, float]] = Counter()
+    for one in history:
+        totals[one.sampling_rate, one.noise_multiplier] += one.steps
+    if not totals:
+        return 0.0
+    # The grid has to be finer than the privacy loss of one step, about rate / noise. The coarse one takes a tenth of the time.
+    grid = 1e-3 if all(rate / noise >= 0.005 for rate, noise in totals) else 1e-4
+    losses = (_loss_of_one_step(*kind, grid).self_compose(steps) for kind, steps in totals.items())
+    return float(reduce(lambda both, one: both.compose(one), losses).get_epsilon_for_delta(delta))
+
+
+def calibrate_noise(sampling_rate: float, steps: int, epsilon: float, delta: float) -> float:
+    """Return the least noise multiplier, within 0.2 % and at least 0.5, with which so many steps cost at most ``epsilon``.
+
+    Raises
+    ------
+    AccountingError
+        No noise is enough, or the accountant is not installed.
+    """
+
+    def suffices(noise: float) -> bool:
+        return compute_epsilon([GaussianSteps(sampling_rate=sampling_rate, noise_multiplier=noise, steps=steps)], delta) <= epsilon
+
+    if steps > _MOST_STEPS or not suffices(_MOST_NOISE):
+        raise AccountingError(f"no noise keeps {steps} steps within epsilon {epsilon:g}; lower rounds or epochs, or raise the batch size")
+    # From above, because a guess with far too little noise is expensive to compute.
+    enough = _MOST_NOISE
+    while enough > _LEAST_NOISE and suffices(enough / 2):
+        enough /= 2
+    low = max(enough / 2, _LEAST_NOISE)
+    while enough > low * _TOLERANCE:
+        middle = math.sqrt(low * enough)
+        low, enough = (low, middle) if suffices(middle) else (middle, enough)
+    return enough
+
+
+@lru_cache(maxsize=32)
+def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
+    try:
+        from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
+    except ImportError as error:
+        raise AccountingError("differential privacy needs dp-accounting; run pip install '.[privacy]' in the FedCore checkout") from error
+    return from_gaussian_mechanism(noise_multiplier, sampling_prob=sampling_rate, value_discretization_interval=grid)

@@ -1,0 +1,115 @@
+"""The ledger of a data set: a line of JSON for each private training on it, across all jobs.
+
+A training is booked before it begins, so one that crashes is spent too. Reading, deciding and booking happen under one lock, so two jobs
+cannot both take the rest of a budget.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import contextmanager
+from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
+from typing import TYPE_CHECKING
+
+from pydantic import ValidationError
+
+from fedcore.file_lock import lock_file
+from fedcore.file_sync import sync_directory
+from fedcore.privacy.accounting import GaussianSteps
+from fedcore.privacy.errors import AccountingError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+    from typing import BinaryIO
+
+_LOCK_SECONDS = 300.0
+"""Longest wait for other workers. Each holds the lock while it computes an epsilon, which takes up to a few seconds."""
+_LOOK_SECONDS = 0.05
+
+
+class Booking(GaussianSteps):
+    """One training."""
+
+    at: datetime
+    job: str
+    """Name of the job, or its id at the site; empty if the worker does not know it."""
+    run: str
+    index: int
+    """Index of the worker in its job."""
+    round: int
+
+
+class Ledger:
+    """A ledger that this process has locked, see `open_ledger`."""
+
+    def __init__(self, path: Path, file: BinaryIO) -> None:
+        self._file = file
+        self.bookings, self._length = _parse(path, file.read())
+
+    def book(self, booking: Booking) -> None:
+        """Add a booking. It is on the disk when this returns."""
+        self._file.seek(self._length)
+        self._length += self._file.write(booking.model_dump_json().encode() + b"\n")
+        self._file.truncate()
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        self.bookings.append(booking)
+
+
+@contextmanager
+def open_ledger(path: Path) -> Iterator[Ledger]:
+    """Lock and read a ledger, which is created if it is missing. Its folder is not: a volume that is not mounted must not look unspent.
+
+    Raises
+    ------
+    AccountingError
+        It cannot be read or written, is damaged, or stays locked.
+    """
+    deadline = time.monotonic() + _LOCK_SECONDS
+    with _naming(path):
+        while (descriptor := lock_file(path)) is None:
+            if time.monotonic() >= deadline:
+                raise AccountingError(f"another process has locked the privacy ledger {path} for {_LOCK_SECONDS:.0f} s; end it")
+            time.sleep(_LOOK_SECONDS)
+        with os.fdopen(descriptor, "r+b") as file:
+            sync_directory(path.parent)
+            yield Ledger(path, file)
+
+
+def read_ledger(path: Path) -> list[Booking]:
+    """Return the bookings without locking the ledger, oldest first.
+
+    Raises
+    ------
+    AccountingError
+        It cannot be read, or is damaged.
+    """
+    with _naming(path):
+        return _parse(path, path.read_bytes())[0]
+
+
+def _parse(path: Path, content: bytes) -> tuple[list[Booking], int]:
+    """Return the bookings, and their length in bytes. A booking that was cut off is left out: its training has never begun."""
+    *lines, rest = content.split(b"\n")
+    start, torn = b'{"sampling_rate":', rest.rstrip(b"\0")
+    bookings = []
+    try:
+        for line in lines:
+            bookings.append(Booking.model_validate_json(line))  # noqa: PERF401 - the message needs the number of the line
+    except ValidationError:
+        pass
+    else:
+        # A whole booking without its line feed may have been trained, and then saved by an editor.
+        if start.startswith(torn[: len(start)]) and not torn.rstrip().endswith(b"}"):
+            return bookings, len(content) - len(rest)
+    raise AccountingError(f"{path}:{len(bookings) + 1}: not a complete line of a privacy ledger; repair it, or restore the file")
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise AccountingError(f"cannot use the privacy ledger {path}: {error.strerror}") from error
