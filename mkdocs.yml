@@ -41,6 +41,7 @@ nav:
       - Simulated clients: simulation.md
       - Several organisations: sites.md
       - Privacy: privacy.md
+      - Differential privacy: differential-privacy.md
       - Statistics of all tables: statistics.md
       - The live page: live-page.md
       - Reports: reports.md

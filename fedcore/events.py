@@ -208,7 +208,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail"})
+    omitted_if_none = frozenset({"detail", "epsilon"})
 
     event: Literal["update"] = "update"
     round: int
@@ -234,6 +234,8 @@ class UpdateReceived(Event):
     """Version that it was trained from."""
     train_loss: float | None = None
     """Training loss that the worker reported."""
+    epsilon: float | None = None
+    """Privacy budget that the worker has spent so far, in a job that has one."""
     eval_samples: int | None = None
     """Held-out samples behind ``metrics``."""
     metrics: Mapping[str, float] = Field(default_factory=dict)
@@ -290,7 +292,7 @@ class QuorumRegained(Event):
 class RoundClosed(Event):
     """A round has ended. It is written when the new version is durable."""
 
-    omitted_if_none = frozenset({"opened_at", "clients"})
+    omitted_if_none = frozenset({"opened_at", "clients", "epsilon"})
 
     event: Literal["round_closed"] = "round_closed"
     round: int
@@ -311,6 +313,8 @@ class RoundClosed(Event):
     """Samples behind the accepted updates."""
     train_loss: float | None = None
     """Their mean training loss, weighted by samples."""
+    epsilon: float | None = None
+    """Most privacy budget that a worker has spent so far, in a job that has one."""
     clients: int | None = None
     """Simulated clients behind them, in a job that has some."""
     opened_at: Time | None = None

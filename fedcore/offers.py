@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError,
 from pydantic.alias_generators import to_camel
 
 from fedcore.sites import is_signed, read_public
+from fedcore.wire.protocol import PrivacyPlan  # noqa: TC001 - pydantic reads the annotations
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -53,6 +54,8 @@ class Offer(_Message):
     """How the updates are combined (``spec.aggregation.algorithm``)."""
     masked: bool = False
     """Whether updates are masked, so that the coordinator learns only their sum."""
+    privacy: PrivacyPlan | None = None
+    """Set if workers train with differential privacy."""
     phase: str = ""
     contested: int = 0
     """How often another process with the site's key was refused, because a place of the site was taken."""
@@ -62,6 +65,7 @@ class Offer(_Message):
     def spec_sha256(self) -> str:
         """SHA-256 of what a site agrees to. The site computes it itself, so the hub cannot claim another one."""
         terms = [self.entrypoint, self.parameters, self.rounds, self.epochs, self.algorithm, self.masked]
+        terms += [] if self.privacy is None else [self.privacy.model_dump()]
         return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
 
     @classmethod
@@ -75,6 +79,7 @@ class Offer(_Message):
             epochs=spec.workload.ceiling,
             algorithm=spec.aggregation.algorithm,
             masked=spec.masking is not None,
+            privacy=spec.privacy_plan,
             **more,
         )
 

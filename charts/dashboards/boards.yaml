@@ -382,6 +382,7 @@ boards:
         panels:
           - title: Accuracy of the averaged model
             style: lines
+            width: 7
             description: >-
               Accuracy on the workers' held-out data, weighted by samples. Good: it rises and levels off. A lasting decrease can mean that
               the data has changed or that the learning rate is too high.
@@ -391,6 +392,7 @@ boards:
               accuracy: max(fedcore_eval_accuracy_ratio{<job>})
           - title: Loss
             style: lines
+            width: 7
             description: >-
               Evaluation: loss of the averaged model on held-out data. Training: loss that the workers report for their own data. Good: both
               decrease. If only the training loss decreases, the model overfits.
@@ -399,8 +401,20 @@ boards:
             queries:
               evaluation: max(fedcore_eval_loss{<job>})
               training: max(fedcore_train_loss{<job>})
+          - title: Epsilon spent
+            style: number
+            width: 3
+            description: >-
+              Privacy budget of the worker that has spent most; "off" without spec.privacy. Good: it reaches spec.privacy.epsilon in the
+              last round. If it does so earlier, trainings were repeated, and the job may end before its last round.
+            defaults:
+              decimals: 2
+              mappings: [{type: value, options: {"-1": {text: "off"}}}]
+            queries:
+              "": max(fedcore_privacy_spent_epsilon{<job>}) or max(fedcore_declared_workers{<job>}) * 0 - 1
           - title: Quorum
             style: lines
+            width: 7
             description: >-
               Participants and accepted updates at the end of each round. Good: accepted updates stay above the dashed line and close to the
               participants. The gap between them is the number of stragglers.

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.cli.fedjob.explain import Sentences, reasoned, span
 from fedcore.cli.fedjob.messages import ENDS
-from fedcore.engine.reasons import Phase
+from fedcore.engine.reasons import EndReason, Phase
 from fedcore.local.processes import last_line
 from fedcore.report.run_directory import EVENTS, LOGS, MODEL, ROUNDS, SUMMARY, UPDATES
 from fedcore.report.summary import describe_workers
@@ -30,6 +30,8 @@ def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path
     completed = summary["rounds_completed"]
     words = [headline(phase, summary["reason"], completed, summary["duration_s"])]
     words += [f"{name} {value:.3f}" for name, value in list((summary["metrics"] or {}).items())[:_FEW]]
+    if "epsilon" in summary:
+        words.append(f"epsilon {summary['epsilon']:.2f}")
     if completed:
         words.append(f"quorum in {summary['quorum']['rounds_with_quorum']} of {count(completed, 'round')}")
     for number, noun in (
@@ -41,7 +43,7 @@ def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path
         if number:
             words.append(count(number, noun))
     lines = [" · ".join(words)]
-    if summary["message"] and phase != Phase.SUCCEEDED:
+    if summary["message"]:
         lines.append(f"  {summary['message']}")
     lines += [f"  {sentence}" for sentence in describe_workers(summary)]
     run_dir = Path(summary["run_dir"])
@@ -71,7 +73,8 @@ def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
     if phase == Phase.RUNNING:
         return f"Running: {count(completed, 'round')} in {duration_s:.1f} s so far"
     if phase == Phase.SUCCEEDED:
-        return f"✔ Succeeded: {count(completed, 'round')} in {duration_s:.1f} s"
+        early = f"{reason} after " if reason == EndReason.PRIVACY_BUDGET_SPENT else ""
+        return f"✔ Succeeded: {early}{count(completed, 'round')} in {duration_s:.1f} s"
     return f"✖ {phase}: {reason} after {count(completed, 'round')} in {duration_s:.1f} s"
 
 
@@ -79,7 +82,7 @@ def explain_end(name: str, phase: str, reason: str, message: str, done: str, dur
     """Say how a run has ended, and what to do if it failed. ``done`` is the number of its rounds in words."""
     text = Sentences()
     if phase == Phase.SUCCEEDED:
-        text.add(f"{name} succeeded, with {done} in {span(duration_s)}")
+        text.add(f"{name} succeeded, with {done} in {span(duration_s)}" + (f": {message}" if message else ""))
     else:
         words = ENDS[reason]
         text.add(reasoned(f"{name} failed after {done}", words, reason, message), words.do)

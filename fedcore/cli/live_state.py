@@ -28,6 +28,7 @@ from fedcore.events import (
     SpecChanged,
     TaskSent,
     TaskSuperseded,
+    UpdateDeclined,
     UpdateReceived,
     VersionEvaluated,
     WorkerExited,
@@ -88,17 +89,19 @@ class WorkerStatus:
     """Time at which the state began."""
     trip_s: float | None = None
     epochs: float | None = None
+    epsilon: float | None = None
     late_in: int | None = None
     note: str = ""
     attempt: int = 0
     """Newest start of the worker that has registered. A supervisor may report the end of an older one later."""
 
     def work(self, now: datetime) -> list[str]:
-        """Return the time and the size of its current or last task, as far as they are known; nothing if it is missing."""
+        """Return the time and the size of its latest task, and the privacy budget spent, as far as known; nothing if it is missing."""
         if self.state <= WorkerState.WAITING:
             return []
         seconds = (now - self.since).total_seconds() if self.state is WorkerState.TRAINING and self.since is not None else self.trip_s
-        return [*([] if seconds is None else [f"{seconds:.2f} s"]), *([] if self.epochs is None else [f"{self.epochs:.2f} epochs"])]
+        parts = {"{:.2f} s": seconds, "{:.2f} epochs": self.epochs, "epsilon {:.2f}": self.epsilon}
+        return [form.format(value) for form, value in parts.items() if value is not None]
 
 
 @dataclass(slots=True)
@@ -193,6 +196,9 @@ class LiveState:
                 self._participants.add(worker.name)
             case UpdateReceived():
                 self._receive_update(event, worker)
+            case UpdateDeclined():
+                worker.state, worker.note = WorkerState.IDLE, f"declined round {event.round}: {event.reason}"
+                self._participants.discard(worker.name)
             case WorkerRegistered():
                 worker.state, worker.note, worker.attempt = self.registered, "", event.attempt
             case WorkerStarting():
@@ -292,6 +298,7 @@ class LiveState:
         self.workers = {name: self.workers.get(name, new) for name, new in declared.items()}
 
     def _receive_update(self, event: UpdateReceived, worker: WorkerStatus) -> None:
+        worker.epsilon = event.epsilon or worker.epsilon
         if event.result is Result.ACCEPTED and event.round == self.round and self.opened is not None:
             self.accepted += 1
             self._counted.add(worker.name)

@@ -128,7 +128,7 @@ def _worker(worker: WorkerStatus, now: datetime) -> tuple[Text, Text]:
     name = Text(f"  {worker.name:<11} ").append(f"{sign} {word:<8}", style=color)
     if worker.state <= WorkerState.WAITING:
         return name, Text(worker.note)
-    text = Text(" ".join(part.rjust(width) for part, width in zip(worker.work(now), (8, 12), strict=False)))
+    text = Text(" ".join(part.rjust(width) for part, width in zip(worker.work(now), (8, 12, 13), strict=False)))
     if worker.late_in is not None:
         text.append(f"   late in round {worker.late_in}", style="yellow")
     if worker.note:

@@ -15,6 +15,7 @@ from fedcore.cli.experiment import app as experiment_app
 from fedcore.cli.hints import HintingCommand, HintingGroup
 from fedcore.cli.init import DEFAULT, templates
 from fedcore.cli.site import app as site_app
+from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -302,6 +303,22 @@ def stats(
     from fedcore.cli.stats import stats as show_stats
 
     raise typer.Exit(show_stats(paths, min_count=min_count, as_json=json, schema=schema))
+
+
+@_command(epilog="Example: [bold]fedcore privacy patients.ledger[/bold]")
+def privacy(
+    *,
+    ledger: Annotated[Path, typer.Argument(metavar="LEDGER", help="A worker's --privacy-ledger, or state/WORKER.ledger of a run.")],
+    delta: Annotated[float, typer.Option(min=LEAST_DELTA, max=MOST_DELTA, help="Delta at which epsilon is computed.")] = DEFAULT_DELTA,
+    json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
+) -> None:
+    """Show how much privacy budget a data set has spent, in each run and in all together.
+
+    Exit codes: 0 shown, 2 the ledger cannot be read.
+    """
+    from fedcore.cli.privacy import show_ledger
+
+    raise typer.Exit(show_ledger(ledger, delta, as_json=json))
 
 
 @_command(

@@ -23,7 +23,7 @@ _IMPORTANT = frozenset(
 _SHOWN = {
     "run_started": ("job", "workers", "required", "rounds", "page"),
     "job_status": ("phase", "reason", "message"),
-    "round_closed": ("round", "outcome", "accepted", "required", "clients", "stragglers", "duration_s", "version", "accuracy"),
+    "round_closed": ("round", "outcome", "accepted", "required", "clients", "stragglers", "duration_s", "version", "accuracy", "epsilon"),
     "run_finished": ("phase", "reason", "message", "accuracy", "run_dir"),
 }
 """Fields that a text line shows. Other events show all."""

@@ -296,6 +296,13 @@ def _title(job: Mapping[str, Any]) -> str:
     return f"{offer['namespace']}/{offer['name']}" if offer["namespace"] else str(offer["name"])
 
 
+def _describe_privacy(plan: Mapping[str, Any] | None) -> str:
+    if plan is None:
+        return "no noise is added"
+    metrics = "; asks for held-out metrics without noise" if plan["reveal_metrics"] else ""
+    return f"epsilon {plan['epsilon']:g} at delta {plan['delta']:g} for each record{metrics}"
+
+
 def _terms(job: Mapping[str, Any], state: str, why: str = "") -> str:
     """Return what became of a job, and what a site agrees to, as lines."""
     from fedcore.text import printable
@@ -309,6 +316,7 @@ def _terms(job: Mapping[str, Any], state: str, why: str = "") -> str:
         "work": f"{offer['rounds']} rounds, up to {offer['epochs']:g} epochs in each",
         "combined by": offer["algorithm"],
         "seen of them": "only the sum" if offer["masked"] else "each update",
+        "privacy": _describe_privacy(offer.get("privacy")),
     }
     title = f"{_title(job)}: {state}{f' ({why})' if why else ''}"
     return "\n".join([printable(title), *(printable(f"  {name:<12} {value}") for name, value in lines.items() if value is not None)])

@@ -28,6 +28,7 @@ class EngineState(BaseModel):
     paces: dict[int, Pace] = {}
     metrics: dict[str, float] = {}
     metrics_version: int | None = None
+    epsilon: float | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the state as JSON, without what is known only when the version has been written."""

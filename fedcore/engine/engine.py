@@ -9,7 +9,8 @@ stage     meaning                                                 next stage
 ========= ======================================================= =========================================================
 STARTING  waits until enough workers are live                     INIT, or OPEN if there is a version already
 INIT      one worker creates the initial weights                  BETWEEN when they are on disk
-OPEN      a round collects updates                                CLOSING when `Round.outcome` says so; SUMMING if they are masked
+OPEN      a round collects updates                                CLOSING when `Round.outcome` says so; SUMMING if they are masked;
+                                                                  MEASURING if too few workers have privacy budget left
 SUMMING   members add up their masked updates (`MaskedSum`)       CLOSING when the sum can be opened, or OPEN to begin again
 CLOSING   the new version is being written                        BETWEEN when it is on disk, MEASURING after the last round
 BETWEEN   no round is open because too few workers are live       OPEN when enough are
@@ -35,7 +36,7 @@ from fedcore.engine.long_polls import Parked, PollKind, Polls
 from fedcore.engine.masked_sum import MaskedSum, SumProgress
 from fedcore.engine.membership import MISSED_HEARTBEATS, Members, Worker, heartbeat_seconds
 from fedcore.engine.quorum import QuorumMet, asked, grace_seconds, opening_threshold, required
-from fedcore.engine.reasons import EXIT_CODE, EndReason, Outcome, Phase, Rejection, Result
+from fedcore.engine.reasons import EXIT_CODE, SUCCESSES, EndReason, Outcome, Phase, Rejection, Result
 from fedcore.engine.round import Answered, Participant, Round, acceptable, is_due, weighted_mean
 from fedcore.engine.seeds import draw_order, init_seed, task_seed
 from fedcore.engine.share_limit import most_samples
@@ -63,7 +64,9 @@ from fedcore.events import (
     WorkerRegistered,
 )
 from fedcore.secure_aggregation.cohort import SumCohort, SumContext
+from fedcore.text import first_names
 from fedcore.wire.protocol import (
+    BUDGET_SPENT,
     MAX_SAMPLES,
     Base,
     ClientSums,
@@ -157,6 +160,10 @@ class Engine:
         self.base = ""
         self.metrics: dict[str, float] = {}
         self.metrics_version: int | None = None
+        self.epsilon: float | None = None
+        """Most privacy budget that a worker has reported as spent."""
+        self._success = (EndReason.COMPLETED, "")
+        """Reason and message with which the job ends after its last tasks."""
         self.end: msg.JobEnd | None = None
         self.members = Members(spec.workers.replicas)
         self.quorum = QuorumMet()
@@ -459,6 +466,7 @@ class Engine:
             compression=self.spec.compression,
             grid=self.spec.grid,
             masking=self.spec.masking,
+            privacy=self.spec.privacy_plan,
         )
         self._answer(event.ticket, welcome)
 
@@ -474,6 +482,8 @@ class Engine:
                 return f"{together} samples of all workers; the job allows {most} (spec.transport.maxSamples)"
         if self.spec.masking is not None and claimed and TaskKind.SUM not in hello.tasks:
             return "the job needs secure aggregation, which this worker cannot do"
+        if self.spec.privacy is not None and claimed and not hello.private:
+            return "the job needs differential privacy, which this worker cannot do"
         return ""
 
     def _admit(self, worker: Worker, kind: str) -> None:
@@ -663,6 +673,8 @@ class Engine:
     def _settle_round(self, now: float) -> bool:
         current = self.round
         assert current is not None
+        if self.spec.privacy is not None and self._end_if_budget_spent(current, now):
+            return True
         self._replace_dropouts(current, now)
         if current.accepted >= self.required and current.quorum_at is None:
             current.quorum_at = now
@@ -686,6 +698,26 @@ class Engine:
                 if worker is not None and worker.live:
                     self._assign_task(worker, now)
         return False
+
+    def _end_if_budget_spent(self, current: Round, now: float) -> bool:
+        """Make the current version the final one if too few workers have privacy budget for a quorum, and return whether that is so."""
+        replicas = self.spec.workers.replicas
+        spent = {index for index, one in current.participants.items() if one.answered is Answered.OUT_OF_BUDGET and index < replicas}
+        unable = spent | {worker.index for worker in self._gone if worker.index not in current.counted}
+        if replicas - len(unable) >= self.required:
+            return False
+        names = first_names([self.members.names[index] for index in sorted(spent)], 5)
+        message = f"round {current.number} would exceed the privacy budget of {names}, and needs {self.required} of {replicas} workers"
+        if (failure := self._failures.repeated_by(spent)) is not None:  # the budget went into repeating this round
+            self._finish(failure.reason, f"{failure.describe(self._failures.alike(failure), replicas)}; {message}", now)
+            return True
+        if not self.version:  # an untrained model is no success
+            self._finish(EndReason.QUORUM_UNREACHABLE, f"{message}; `fedcore privacy` shows what a worker's ledger has spent", now)
+            return True
+        self._success = (EndReason.PRIVACY_BUDGET_SPENT, message)
+        self._record(self._round_closed(current, Outcome.ABORTED, 0, now))
+        self._order_last_tasks(Stage.MEASURING, now)
+        return True
 
     def _close(self, current: Round, outcome: Outcome, now: float) -> None:
         self.stage = Stage.CLOSING
@@ -736,6 +768,7 @@ class Engine:
             quorum_wait_s=None if waited is None else rounded(waited),
             samples=current.samples,
             train_loss=current.train_loss,
+            epsilon=self.epsilon,
             clients=current.clients_counted or None,
         )
 
@@ -1108,7 +1141,12 @@ class Engine:
         if report.sum is not None and report.sum.offer is None and not report.upload:
             self._take_sum_answer(event, worker, report.sum, now)
             return
-        is_last = self.stage in _LAST_TASKS if report.declined else not report.upload and event.rejection is None and report.sum is None
+        if report.epsilon is not None and self.spec.privacy is not None:
+            self.epsilon = max(self.epsilon or 0.0, report.epsilon)
+        if report.declined:  # the answer to a round that was aborted has the same base as the last tasks
+            is_last = self.stage in _LAST_TASKS and event.round == self.version
+        else:
+            is_last = not report.upload and event.rejection is None and report.sum is None
         if is_last:
             self._discard(report.upload)
             self._take_last_answer(event, worker)
@@ -1118,7 +1156,8 @@ class Engine:
             verdict = Result.STALE  # it is masked for other members, and would spoil the sum
         if verdict is not Result.ACCEPTED:
             self._discard(report.upload)
-            self._record_update(worker, event.round, verdict, now, size_bytes=event.size_bytes, report=report)
+            if not report.declined:
+                self._record_update(worker, event.round, verdict, now, size_bytes=event.size_bytes, report=report)
             self._answer(event.ticket, SubmitReply(result=str(verdict), reason=self._explain(worker, verdict)))
             return
         if report.declined:
@@ -1181,7 +1220,7 @@ class Engine:
     def _decline(self, worker: Worker, reason: str) -> None:
         if self.stage is Stage.OPEN and self.round is not None:
             participant = self.round.participants.get(worker.index) or self._join(worker, wl.Cohort(None), waited_for=False)
-            participant.answered = Answered.DECLINED
+            participant.answered = Answered.OUT_OF_BUDGET if reason == BUDGET_SPENT else Answered.DECLINED
             self._record(UpdateDeclined(round=self.round.number, worker=worker.name, attempt=worker.attempt, reason=reason))
         elif self.stage is Stage.INIT:
             self._declined_init.add(worker.index)
@@ -1234,6 +1273,7 @@ class Engine:
                 staleness_rounds=max(self.current_round - round_number, 0) if result is Result.STALE else 0,
                 base_version=round_number - 1,
                 train_loss=None if report is None else report.train_loss,
+                epsilon=None if report is None else report.epsilon,
                 eval_samples=None if report is None else report.eval_samples,
                 metrics={} if report is None else dict(report.metrics),
                 detail=detail or None,
@@ -1314,7 +1354,7 @@ class Engine:
                 self._unfinished[index] = f"no answer within {now - (self._armed_at or now):.0f} s"
         for index, reason in sorted(self._unfinished.items()):
             self._record(FinishFailed(worker=self.members.names[index], attempt=self.members.attempts[index], reason=reason))
-        self._finish(EndReason.COMPLETED, "", now)
+        self._finish(*self._success, now)
 
     def _evaluated(self, version: int, evaluations: dict[int, tuple[int, dict[str, float]]]) -> VersionEvaluated:
         samples, self.metrics = weighted_mean(evaluations)
@@ -1360,7 +1400,7 @@ class Engine:
             return
         if self.round is not None and self.round_open:
             self._record(self._round_closed(self.round, Outcome.ABORTED, self._count_missing(self.round), now))
-        phase = Phase.SUCCEEDED if reason is EndReason.COMPLETED else Phase.FAILED
+        phase = Phase.SUCCEEDED if reason in SUCCESSES else Phase.FAILED
         end = msg.JobEnd(phase, reason, message, EXIT_CODE[reason])
         self._record(RunFinished(phase=phase, reason=str(reason), message=message, exit_code=end.exit_code))
         self.stage, self.end = Stage.ENDED, end
@@ -1385,7 +1425,7 @@ class Engine:
     def _change_spec(self, spec: Spec, now: float) -> None:
         """Apply the fields that may change while the job runs. Fields that define its result stay the same."""
         old, before = self.spec, self.size
-        fixed = ("seed", "task", "workload", "aggregation", "transport", "simulation", "coordinator", "security")
+        fixed = ("seed", "task", "workload", "aggregation", "transport", "simulation", "coordinator", "security", "privacy")
         kept = {name: getattr(old, name) for name in (*fixed, *(("workers",) if old.simulation else ()))}  # their clients are dealt
         if old.masking is not None:  # members demand that most of the declared workers open a sum
             kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})
@@ -1405,7 +1445,8 @@ class Engine:
             guest = self.members.at(index)
             if guest is not None and keys.get(index) != key:
                 self._remove(guest, SITE_REMOVED, now)
-        if self.stage in _LAST_TASKS and self.version is not None and self.version < self.spec.rounds:
+        completed = self.stage in _LAST_TASKS and self._success[0] is EndReason.COMPLETED
+        if completed and self.version is not None and self.version < self.spec.rounds:
             self._enter(Stage.BETWEEN, now)
             self._supersede_work()
 
@@ -1418,6 +1459,7 @@ class Engine:
             paces=self._paces,
             metrics=self.metrics,
             metrics_version=self.metrics_version,
+            epsilon=self.epsilon,
         ).to_json()
 
     def _restore(self, saved: EngineState, now: float, lost_seconds: float) -> None:
@@ -1425,6 +1467,7 @@ class Engine:
         self.version, self.base, self._size_bytes, self._sha256 = saved.version, saved.base, saved.size_bytes, saved.sha256
         self.members = Members(self.spec.workers.replicas, saved.attempts, saved.names, saved.displaced)
         self.metrics, self.metrics_version, self._paces = saved.metrics, saved.metrics_version, saved.paces
+        self.epsilon = saved.epsilon
         self._rejoin_until = now + MISSED_HEARTBEATS * heartbeat_seconds(self.spec.workers.replicas)
         if lost_seconds > 0:
             self.quorum = QuorumMet(short=True, since=now, carried=lost_seconds)

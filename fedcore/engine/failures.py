@@ -58,6 +58,10 @@ class Failures:
         """Return the number of workers whose last failure is the same."""
         return sum(last == failure for last in self._last.values())
 
+    def repeated_by(self, indexes: set[int]) -> Failure | None:
+        """Return the last failure of one of these workers that happened more often than once for each who had it; None if there is none."""
+        return next((last for index, last in self._last.items() if index in indexes and self._occurrences[last] > self.alike(last)), None)
+
     def is_repeated(self, failure: Failure) -> bool:
         """Return whether it happened more than once. A single one may be an accident of one machine."""
         return self._occurrences[failure] > 1

@@ -20,6 +20,7 @@ class EndReason(StrEnum):
     """Why a job ended. ``COORDINATOR_FAILED`` and ``INTERRUPTED`` are set by the supervisor, the others by the coordinator."""
 
     COMPLETED = "Completed"
+    PRIVACY_BUDGET_SPENT = "PrivacyBudgetSpent"
     CHECKPOINT_FAILED = "CheckpointFailed"
     DEADLINE_EXCEEDED = "DeadlineExceeded"
     STARTUP_DEADLINE_EXCEEDED = "StartupDeadlineExceeded"
@@ -35,6 +36,7 @@ class EndReason(StrEnum):
 
 EXIT_CODE: dict[EndReason, int] = {
     EndReason.COMPLETED: 0,
+    EndReason.PRIVACY_BUDGET_SPENT: 0,
     EndReason.CHECKPOINT_FAILED: 1,
     EndReason.DEADLINE_EXCEEDED: 1,
     EndReason.STARTUP_DEADLINE_EXCEEDED: 1,
@@ -48,6 +50,8 @@ EXIT_CODE: dict[EndReason, int] = {
     EndReason.INTERRUPTED: 130,
 }
 """Exit code of ``fedcore run`` by reason. Others: 2 for a wrong option or job, 4 if the coordinator or cluster cannot be reached."""
+SUCCESSES = frozenset(reason for reason, code in EXIT_CODE.items() if code == 0)
+"""Reasons with which a job has succeeded."""
 
 
 class Outcome(StrEnum):

@@ -25,6 +25,7 @@ class Answered(StrEnum):
 
     ACCEPTED = "accepted"
     DECLINED = "declined"
+    OUT_OF_BUDGET = "out_of_budget"
     EXHAUSTED = "exhausted"
 
 

@@ -140,6 +140,7 @@ def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str) -> S
         "parameters": {name: (value,) for name, value in offer.parameters.items()},
         "limits": Limits(epochs=offer.epochs, rounds=offer.rounds),
         "secure_aggregation": "required" if offer.masked else None,
+        "job_privacy": offer.privacy,
     }
     return policy.model_copy(update={"hubs": (), "jobs": (rule.model_copy(update=exact),)})
 

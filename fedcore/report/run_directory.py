@@ -228,7 +228,7 @@ def rebuild_tables(run_dir: Path) -> None:
     TableFiles(run_dir, read_events(run_dir / EVENTS)).close()
 
 
-_FIXED = ("seed", "task", "workload", "aggregation", "transport", "simulation")
+_FIXED = ("seed", "task", "workload", "aggregation", "transport", "simulation", "privacy")
 """Parts of the spec that must not change when a run is resumed."""
 
 

@@ -61,7 +61,7 @@ def run_page(
     phase = summary["phase"]
     done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
     ending = f"{phase}: {done}" if phase in {Phase.SUCCEEDED, Phase.RUNNING} else f"{phase}: {summary['reason']} after {done}"
-    messages = [summary["message"]] if summary["message"] and phase != Phase.SUCCEEDED else []
+    messages = [summary["message"]] if summary["message"] else []
     messages += describe_workers(summary)
     if not history.rounds:
         messages.append("There are no plots, because no round was started.")
@@ -84,6 +84,7 @@ def _facts(summary: Mapping[str, Any], history: RunHistory) -> list[tuple[str, s
     updates, quorum = summary["updates"], summary["quorum"]
     facts = [(name, number(value)) for name, value in (summary["metrics"] or {}).items()]
     facts += [
+        ("privacy budget spent, epsilon", number(summary.get("epsilon"))),
         ("duration", span(summary["duration_s"])),
         ("workers", number(history.declared)),
         ("required for a round", number(quorum["required"])),
@@ -146,6 +147,7 @@ def _rounds(history: RunHistory) -> Table:
         rows = sorted(worst, key=lambda row: int(row["round"]))
     keys: tuple[str, ...] = ("round", "accuracy", "loss", "train_loss", "outcome", "duration_s", "accepted", "required", "participants")
     keys = (*keys, "late", "stragglers", "round_trip_p50_s", "round_trip_max_s", "slowest_worker")
+    keys += ("epsilon",) if any(row["epsilon"] is not None for row in rows) else ()
     cells = [tuple(_cell(row[key]) for key in keys) for row in rows]
     head = tuple(key.removesuffix("_s").replace("_", " ") + (", s" if key.endswith("_s") else "") for key in keys)
     return Table("Rounds", head, cells, note)

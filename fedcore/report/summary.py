@@ -74,6 +74,7 @@ def summarise(
     """Whether each completed round had its quorum."""
     opened: RoundOpened | None = None
     adds_up = True
+    epsilon: float | None = None
     latest: set[str] = set()
     """Workers with an accepted update in the latest round."""
     evaluated: VersionEvaluated | None = None
@@ -105,6 +106,7 @@ def summarise(
                 if event.result is Result.ACCEPTED and opened is not None and event.round == opened.round:
                     latest.add(event.worker)
             case RoundClosed():
+                epsilon = event.epsilon
                 if event.outcome is not Outcome.ABORTED:
                     with_quorum[event.round] = event.accepted >= event.required
                     contributors = contributors | latest if adds_up else latest
@@ -135,6 +137,7 @@ def summarise(
         "rounds_completed": len(with_quorum),
         "rounds_target": None if size is None else size.rounds,
         "metrics": (dict(evaluated.metrics) or None) if final and evaluated is not None else None,
+        **({} if epsilon is None else {"epsilon": epsilon}),
         "duration_s": round(duration, 3),
         "quorum": {"required": None if size is None else size.required, "rounds_with_quorum": sum(with_quorum.values())},
         "updates": updates,

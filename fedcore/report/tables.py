@@ -33,11 +33,11 @@ ROUND_COLUMNS = (
     *("round", "resume", "outcome", "opened_at", "duration_s", "overhead_s", "participants", "required", "accepted", "late", "duplicate"),
     *("rejected", "stragglers", "lost", "deadlines_missed", "quorum_wait_s", "round_trip_p50_s", "round_trip_p95_s", "round_trip_max_s"),
     *("slowest_worker", "aggregation_s", "checkpoint_s", "samples", "epochs_min", "epochs_median", "epochs_max", "bytes_sent"),
-    *("bytes_received", "train_loss", "accuracy", "loss"),
+    *("bytes_received", "train_loss", "accuracy", "loss", "epsilon"),
 )
 UPDATE_COLUMNS = (
     *("time", "resume", "round", "worker", "attempt", "result", "reason", "round_trip_s", "train_s", "epochs", "samples", "bytes"),
-    *("staleness_rounds", "base_version", "train_loss", "eval_accuracy", "eval_loss"),
+    *("staleness_rounds", "base_version", "train_loss", "eval_accuracy", "eval_loss", "epsilon"),
 )
 _COUNTED = {Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
 
@@ -127,6 +127,7 @@ class _Round:
             "train_loss": None if closed is None else closed.train_loss,
             "accuracy": self.metrics.get("accuracy"),
             "loss": self.metrics.get("loss"),
+            "epsilon": None if closed is None else closed.epsilon,
         }
         return TableRow("rounds", values)
 

@@ -21,8 +21,9 @@ from pydantic_core import PydanticCustomError
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.fixed_point import declare_grid
 from fedcore.engine.quorum import asked, opening_threshold, required
+from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 from fedcore.spec.indexes import parse_indexes
-from fedcore.wire.protocol import Masking
+from fedcore.wire.protocol import MAX_EPSILON, Masking, PrivacyPlan
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -570,6 +571,21 @@ class Security(Model):
     """Masks on the updates, so that the coordinator learns only their sum."""
 
 
+class Privacy(Model):
+    """Differential privacy: workers add noise while they train, so that updates and model tell little about any single record."""
+
+    unit: Literal["record"] = "record"
+    """What is protected: one training sample of one worker."""
+    epsilon: float = Field(gt=0, le=MAX_EPSILON)
+    """Budget of each worker for the whole job; less is more private. The noise follows from it, with rounds, epochs and batch size."""
+    delta: float = Field(DEFAULT_DELTA, ge=LEAST_DELTA, le=MOST_DELTA)
+    """The delta of (epsilon, delta)-differential privacy. Choose it well below 1 divided by a worker's samples."""
+    clip: float = Field(1.0, ge=1e-6, le=1e6)
+    """Largest L2 norm of one record's gradient; a longer one is scaled down."""
+    reveal_metrics: bool = False
+    """Evaluate versions on the workers' held-out data. These metrics get no noise, so the held-out records are not protected."""
+
+
 # Rules for changes of a job
 
 _NOT_STARTED = "!has(oldSelf.status) || !has(oldSelf.status.startTime)"
@@ -588,6 +604,7 @@ _IMMUTABLE = (
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
     "spec.security",
+    "spec.privacy",
 )
 
 
@@ -611,6 +628,7 @@ class Spec(Model):
                 f" && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in {_WITH_GRID}))",
                 "this transport.upload has no meaning with simulated clients or this algorithm; use weights",
             ),
+            rule("!(has(self.privacy) && has(self.simulation))", "privacy cannot be used with simulated clients"),
             rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
                 "!has(self.simulation) || !has(self.quorum.workersPerRound)",
@@ -666,6 +684,8 @@ class Spec(Model):
     """The coordinator's Prometheus metrics."""
     security: Security = Security()
     """Encryption between workers and coordinator, and masks on the updates."""
+    privacy: Privacy | None = None
+    """Differential privacy for each record. If unset, workers add no noise."""
     managed_by: str | None = Field(None, min_length=1, max_length=63)
     """Name of another controller that manages this job. FedCore's operator ignores the job if this is set."""
 
@@ -724,6 +744,13 @@ class Spec(Model):
         return self
 
     @property
+    def privacy_plan(self) -> PrivacyPlan | None:
+        """What workers choose their noise by; None if they add none."""
+        if self.privacy is None:
+            return None
+        return PrivacyPlan(**self.privacy.model_dump(exclude={"unit"}), rounds=self.rounds, epochs=self.workload.ceiling)
+
+    @property
     def clients(self) -> int:
         """Number of those who have data: the workers, or the clients that they simulate."""
         return self.workers.replicas if self.simulation is None else self.simulation.clients
@@ -735,6 +762,8 @@ class Spec(Model):
             return self
         if self.quorum.workers_per_round is not None:
             raise broken(("quorum.workersPerRound", "is not for simulated clients; use simulation.clientsPerRound"))
+        if self.privacy is not None:
+            raise broken(("privacy", "cannot be used with simulated clients, which keep no ledger; use real workers"))
         if replicas > simulation.asked:
             raise broken(("workers.replicas", f"{replicas} is above the {simulation.asked} simulated clients of a round"))
         if self.aggregation.algorithm in _NEED_ALL:

@@ -7,6 +7,8 @@
 `Evaluates`             optional methods, to measure a model: ``eval_samples``, ``evaluate``
 `Finishes`              an optional method, to keep or use the final model: ``finish``
 `HasRoles`              an optional method, to name the tensors that are not trained: ``roles``
+`TrainsPrivately`       an optional method, for differential privacy: ``private_batch_size``
+`PrivateSteps`          batches, clipping and noise of a private training
 `Weights`               numpy arrays by name
 `Context`               argument of the entrypoint: index of the worker, number of workers, parameters, data, state
 `Work`                  argument of ``train``: epochs, seed, round, progress
@@ -37,7 +39,8 @@ from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.partition import Partition, evaluation_share, parse_partition
-from fedcore.tasks.task import Context, Evaluated, Evaluates, Finishes, HasRoles, Task, Trained, Weights, Work
+from fedcore.tasks.private_steps import PrivateSteps
+from fedcore.tasks.task import Context, Evaluated, Evaluates, Finishes, HasRoles, Task, Trained, TrainsPrivately, Weights, Work
 
 __all__ = [
     "Batches",
@@ -49,10 +52,12 @@ __all__ = [
     "InvalidParameterError",
     "Parameters",
     "Partition",
+    "PrivateSteps",
     "Schema",
     "Task",
     "TorchTask",
     "Trained",
+    "TrainsPrivately",
     "Weights",
     "Work",
     "checked_by",

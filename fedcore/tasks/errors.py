@@ -4,6 +4,7 @@ Exception
 ├── EntrypointError            the task's entrypoint cannot be imported or called
 ├── MnistFilesError            the files of the full MNIST data set are missing or damaged
 ├── MnistDownloadError         the full MNIST data set could not be downloaded; a retry may succeed
+├── NotPrivateError            a model cannot be trained with differential privacy
 └── ValueError
     └── InvalidParameterError  a value in `spec.task.parameters` is not allowed
 """
@@ -52,6 +53,10 @@ class InvalidParameterError(ValueError):
         self.value = value
         self.allowed = allowed
         super().__init__(f"spec.task.parameters.{name}: {problem or f'{value!r} is not allowed'}; allowed: {allowed}")
+
+
+class NotPrivateError(Exception):
+    """A model cannot be trained with differential privacy. The message says why, and has nothing of the data."""
 
 
 class MnistFilesError(Exception):

@@ -17,12 +17,14 @@ from typing import Any, Protocol, TypeAlias
 
 from numpy.typing import NDArray
 
+from fedcore.tasks.private_steps import PrivateSteps  # noqa: TC001 - as above
+
 Weights: TypeAlias = dict[str, NDArray[Any]]
 """Tensors by name. Names, dtypes and shapes must be the same on every worker of a job."""
 
 
 class Task(Protocol):
-    """Methods that every task has. `Evaluates`, `Finishes`, `HasRoles` and `HasFingerprint` have the optional ones."""
+    """Methods that every task has. The protocols below have the optional ones."""
 
     def samples(self) -> int:
         """Return the number of this worker's training samples."""
@@ -84,6 +86,14 @@ class HasFingerprint(Protocol):
         ...
 
 
+class TrainsPrivately(Protocol):
+    """An optional method of a task that can take part in a job with ``spec.privacy``."""
+
+    def private_batch_size(self) -> int:
+        """Return the mean size of a batch, and so promise that ``train`` makes the steps of `Work.private`; 0 if it does not."""
+        ...
+
+
 def temporary_state_dir() -> Path:
     """Create a folder that is removed when this process ends."""
     path = Path(tempfile.mkdtemp(prefix="fedcore-state-"))
@@ -114,6 +124,8 @@ class Context:
     """Least number of records behind each number that `fedcore.tasks.statistics` tells; the site sets it."""
     log: Callable[[str], None] = print
     """Writes one line to the worker's log."""
+    private: bool = False
+    """Whether the job has ``spec.privacy``."""
 
 
 _current: ContextVar[Context | None] = ContextVar("fedcore_context", default=None)
@@ -147,6 +159,8 @@ class Work:
     """Call it after every batch. If it returns true, return at once: the result will not be used."""
     report: Callable[[float], None] = lambda _done: None
     """Call it after every batch with the share of the work that is done, 0 to 1."""
+    private: PrivateSteps | None = None
+    """With ``spec.privacy``: batches, clipping and noise of this training. They take the place of ``epochs``."""
 
 
 @dataclass(frozen=True, slots=True)

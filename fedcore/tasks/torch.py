@@ -10,10 +10,13 @@ import ctypes
 import math
 import os
 import random
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import chain, islice
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -25,12 +28,16 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 from fedcore.tasks.batches import Batches
+from fedcore.tasks.errors import NotPrivateError
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
+from fedcore.tasks.torch_private import RecordGradients, check_layers
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from numpy.typing import NDArray
+
+    from fedcore.tasks.private_steps import PrivateSteps
 
 
 Data: TypeAlias = "Sequence[Tensor] | Any"
@@ -84,6 +91,9 @@ class TorchTask:
         Device of the model. None: a GPU if PyTorch finds one, otherwise the CPU. Workers on one machine take turns among its GPUs.
     loader_workers : int
         Processes that load the items of a data set; 0 loads them in this process.
+    private : bool
+        Train with DP-SGD, as ``spec.privacy`` says; a job without it is refused. ``collate_fn``, ``forward`` and ``loss`` then get one
+        record at a time, and no two trainings give the same bytes. See docs/differential-privacy.md.
 
     References
     ----------
@@ -110,6 +120,7 @@ class TorchTask:
         metrics: Callable[[Any, Any], Mapping[str, float | Tensor]] | None = None,
         device: str | None = None,
         loader_workers: int = 0,
+        private: bool = False,
     ) -> None:
         torch.set_num_threads(_threads(os.environ.get("FEDCORE_TORCH_THREADS", "1")))
         context = current_context()
@@ -132,6 +143,7 @@ class TorchTask:
         self._mu = proximal_mu
         self._metrics = metrics
         self._loader_workers = loader_workers
+        self._private = private
         self._module: nn.Module | None = None
         self._lent = (_identify(module), self._device) if share == "all" and _identify(module) is not None else None
         """Key in ``_MODULES``, if other tasks can use this one's module."""
@@ -140,6 +152,13 @@ class TorchTask:
     def samples(self) -> int:
         """Return the number of this worker's training samples."""
         return len(self._train_data)
+
+    def private_batch_size(self) -> int:
+        """Return the mean size of a private batch; 0 without ``private``. Raise `NotPrivateError` if the module has an unfit layer."""
+        if not self._private:
+            return 0
+        check_layers(_for_training(self._own_module()))
+        return self._batch_size
 
     def fingerprint(self) -> str:
         """Return a hash of the frozen tensors that are not shared; an empty string if there are none."""
@@ -168,46 +187,77 @@ class TorchTask:
         if not self._in_worker:  # a worker does not use the given arrays again, and may not have the memory for a second model
             weights = {name: array.copy() for name, array in weights.items()}
         with self._loaded(weights) as module:
-            return self._train(module.train(), weights, work)
+            trained = (self._train_privately if self._private else self._train)(_for_training(module), weights, work)
+            self._store_personal(module)
+            return trained
+
+    def _train_privately(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
+        if work.private is None:
+            raise NotPrivateError("this task trains only with differential privacy; set spec.privacy")
+        before = _hash_untrained(module)
+        trained = self._train(module, weights, replace(work, seed=secrets.randbits(32)))
+        if changed := {name for name, _ in _hash_untrained(module).items() - before.items()}:
+            raise NotPrivateError(f"training changes tensors that get no noise: {_some(changed)}; make them constant")
+        return trained
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # After creating the module, which uses random numbers, but only the first time.
         _seed_generators(work.seed, self._device)
-        parameters = dict(module.named_parameters())
-        trainable = {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
-        for part in _frozen_modules(module).values() if len(trainable) < len(parameters) else ():
-            part.eval()  # otherwise a BatchNorm would go on changing its statistics
+        trainable = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         base = {name: parameter.detach().clone() for name, parameter in trainable.items() if self._mu and name in weights}
         optimizer = self._make_optimizer(trainable.values())
         rates = [group["lr"] for group in optimizer.param_groups]
-        batches = Batches(self.samples(), self._batch_size, work.epochs, work.seed)
+        batches = work.private or Batches(self.samples(), self._batch_size, work.epochs, work.seed)
+        losses = (
+            self._backward(module, batches, work.seed)
+            if work.private is None
+            else self._backward_privately(module, work.private, work.seed)
+        )
+        optimizer.zero_grad(set_to_none=True)
         loss_sum, samples = torch.zeros((), device=self._device), 0
-        for done, (count, batch) in enumerate(self._batches(self._train_data.get(), batches, work.seed), 1):
+        for done, (count, loss) in enumerate(losses, 1):
             if self._schedule is not None:
                 factor = self._schedule(work.round - 1 + (done - 1) / len(batches))
                 for group, rate in zip(optimizer.param_groups, rates, strict=True):
                     group["lr"] = rate * factor
-            optimizer.zero_grad(set_to_none=True)
-            loss = self._loss(*self._forward(module, batch))
-            loss.backward()
             _add_proximal_gradient(trainable, base, self._mu)
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
             optimizer.step()
+            optimizer.zero_grad(set_to_none=True)
             # The sum stays on the device: reading it would wait for the GPU after each batch.
-            loss_sum += loss.detach().float() * count
+            loss_sum += loss * count
             samples += count
             work.report(done / len(batches))
             if work.superseded():
                 break
-        optimizer.zero_grad(set_to_none=True)
-        self._store_personal(module)
         mean = float(loss_sum) / samples
         tensors = _tensors(module)
         # The parameters have the memory of ``weights``, but buffers that of the module, which the next training changes.
         buffers = {name: np.array(_array(tensors[name])) for name in weights if not isinstance(tensors[name], nn.Parameter)}
         trained = {name: buffers[name] if name in buffers else _array(tensors[name]) for name in weights}
         return Trained(trained, self.samples(), mean if math.isfinite(mean) else None)
+
+    def _backward(self, module: nn.Module, batches: Iterable[Any], seed: int) -> Iterator[tuple[int, Tensor | float]]:
+        """Compute the gradients of each batch, and yield its size and its loss."""
+        for count, batch in self._batches(self._train_data.get(), batches, seed):
+            loss = self._loss(*self._forward(module, batch))
+            loss.backward()
+            yield count, loss.detach().float()
+
+    def _backward_privately(self, module: nn.Module, steps: PrivateSteps, seed: int) -> Iterator[tuple[int, Tensor | float]]:
+        """Compute the noisy gradients of each batch, and yield as `_backward` does, but nothing of the data: the loss is NaN."""
+        data = self._train_data.get()
+        gradients = RecordGradients(module, lambda batch: self._loss(*self._forward(module, batch)), steps)
+        most = 1  # padding to the longest record would let one record change the others
+        if self._collate is None:
+            ((_, first),) = self._batches(data, [np.zeros(1, np.int64)], seed)
+            most = gradients.most_at_once(first)
+        batches = [[indices[start : start + most] for start in range(0, len(indices), most)] for indices in steps]
+        loaded = self._batches(data, chain.from_iterable(batches), seed)
+        for parts in batches:
+            gradients.set_gradients(islice(loaded, len(parts)))
+            yield steps.batch_size, math.nan
 
     def eval_samples(self) -> int:
         """Return the number of this worker's held-out samples, 0 without ``eval_data``."""
@@ -462,6 +512,15 @@ def _frozen_modules(module: nn.Module, name: str = "") -> dict[str, nn.Module]:
     return {key: value for part in parts for key, value in part.items()}
 
 
+def _for_training(module: nn.Module) -> nn.Module:
+    """Put a module into training mode, but not its frozen parts: a BatchNorm would go on changing its statistics."""
+    module.train()
+    if not all(parameter.requires_grad for parameter in module.parameters()):
+        for part in _frozen_modules(module).values():
+            part.eval()
+    return module
+
+
 def _frozen(module: nn.Module) -> set[str]:
     """Return the names of frozen parameters, and of the buffers of parts that are frozen."""
     parts = tuple(_frozen_modules(module))
@@ -484,6 +543,11 @@ def _hash(tensors: Mapping[str, Tensor]) -> str:
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)} ".encode())
         digest.update(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest()
+
+
+def _hash_untrained(module: nn.Module) -> dict[str, str]:
+    tensors = chain(module.named_buffers(), module.named_parameters())
+    return {name: _hash({name: tensor}) for name, tensor in tensors if not tensor.requires_grad}
 
 
 def _forward(module: nn.Module, batch: Any) -> tuple[Any, Any]:

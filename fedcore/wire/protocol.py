@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints
 
 from fedcore.engine.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
+from fedcore.privacy import LEAST_DELTA, MOST_DELTA
 from fedcore.secure_aggregation.cohort import KeyOffer, SumCohort  # noqa: TC001 - as above
 
 PROTOCOL = "1"
@@ -46,6 +47,10 @@ MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
 MAX_REASON_CHARS = 512
 """Longest reason for declining a task."""
+BUDGET_SPENT = "privacy_budget_spent"
+"""Reason for declining a training that would exceed the worker's privacy budget."""
+MAX_EPSILON = 50.0
+"""Largest privacy budget of a job."""
 
 
 def weights_path(version: int) -> str:
@@ -138,6 +143,8 @@ class Hello(Message):
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
     fingerprint: str = Field("", max_length=128)
     """Hash of what must be the same on all workers and is not sent, such as a frozen model below trained adapters. Empty: not compared."""
+    private: bool = False
+    """Whether the worker trains as `Welcome.privacy` says. A job that has such a plan refuses other workers."""
 
 
 Compression: TypeAlias = Literal["bfloat16", "int8"]
@@ -168,6 +175,18 @@ class Masking(Message):
     """Number of organisations that may side with the coordinator."""
 
 
+class PrivacyPlan(Message):
+    """The job's privacy budget (``spec.privacy``), and the work for which it has to last."""
+
+    epsilon: float = Field(gt=0, le=MAX_EPSILON)
+    delta: float = Field(ge=LEAST_DELTA, le=MOST_DELTA)
+    clip: float = Field(ge=1e-6, le=1e6)
+    rounds: int = Field(ge=1)
+    epochs: float = Field(gt=0, le=1000)
+    """Most epochs in one round."""
+    reveal_metrics: bool = False
+
+
 class ClientSums(Message):
     """How a worker adds the updates of simulated clients (``spec.simulation``)."""
 
@@ -196,6 +215,8 @@ class Welcome(Message):
     """Set if updates are words on a grid instead of weights."""
     masking: Masking | None = None
     """Set if updates are masked, so that the coordinator learns only their sum (docs/privacy.md)."""
+    privacy: PrivacyPlan | None = None
+    """Set if workers train with differential privacy (docs/differential-privacy.md)."""
     client_sums: ClientSums | None = None
     """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see docs/protocol.md."""
 
@@ -296,6 +317,8 @@ class UpdateReport(Message):
     eval_samples: int = Field(0, ge=0, lt=2**53)
     """Number of held-out samples: the weight of the metrics, up to the registered number."""
     train_loss: float | None = None
+    epsilon: float | None = Field(None, ge=0, le=MAX_EPSILON)
+    """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this update."""
     seconds: float = Field(0.0, ge=0, le=MAX_TRAIN_SECONDS)
     """Duration of the training by the worker's clock, without transfers and evaluation."""
     clients: int = Field(0, ge=0, lt=2**31)

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, Field, model_validator
 
 from fedcore.options import ProcessOptions, is_loopback
+from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 from fedcore.worker.proxy import find_proxy
 
 
@@ -76,6 +77,13 @@ class WorkerOptions(ProcessOptions):
     """With masks: fewest organisations in a sum, if the job does not demand more."""
     colluding: int = Field(1, ge=0)
     """With masks: number of organisations that may side with the coordinator, if the job does not demand more."""
+    privacy_ledger: Path | None = None
+    """File that records the privacy budget spent on this data set, by all jobs. With it, the worker trains only with differential privacy
+    (docs/differential-privacy.md). By default, a private job has a ledger of its own in --state-dir."""
+    epsilon_ceiling: float | None = Field(None, gt=0)
+    """Most epsilon of all jobs in --privacy-ledger together, whatever the coordinator asks."""
+    ceiling_delta: float = Field(DEFAULT_DELTA, ge=LEAST_DELTA, le=MOST_DELTA)
+    """Delta at which --epsilon-ceiling holds."""
     ca_file: Path | None = None
     """Certificates to trust for https instead of the system's. They are read again after the coordinator was not trusted."""
     insecure: bool = False
@@ -126,6 +134,12 @@ class WorkerOptions(ProcessOptions):
             raise ValueError("--site needs --index, and neither --token-file, whose place the site's key takes, nor --attempt")
         if self.policy is not None and not self.job:
             raise ValueError("--policy needs --job, the name of the job in the policy")
+        return self
+
+    @model_validator(mode="after")
+    def _ledger_has_a_ceiling(self) -> Self:
+        if (self.privacy_ledger is None) != (self.epsilon_ceiling is None):
+            raise ValueError("--privacy-ledger and --epsilon-ceiling need each other: one records what is spent, the other limits it")
         return self
 
     @model_validator(mode="after")

@@ -72,6 +72,7 @@ class Abilities:
     eval_samples: int = 0
     tasks: frozenset[TaskKind] = frozenset({TaskKind.INIT, TaskKind.TRAIN})
     fingerprint: str = ""
+    private: bool = False
 
 
 class Session:
@@ -269,6 +270,7 @@ class Session:
                 token=token,
                 tasks=self._abilities.tasks,
                 fingerprint=self._abilities.fingerprint,
+                private=self._abilities.private,
             )
         except ValidationError as error:
             problem = error.errors()[0]

@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 import yaml
 from pydantic import AfterValidator, Field, ValidationError
 
+from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 from fedcore.spec.models import Model
 from fedcore.tasks.entrypoint import code_sha256
+from fedcore.wire.protocol import PrivacyPlan  # noqa: TC001 - pydantic reads the annotations
 from fedcore.worker.config import check_public, check_url
 from fedcore.worker.errors import WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
@@ -61,6 +63,17 @@ class Data(Model):
     """Do not take part with fewer samples, because the update of a few says much about each."""
 
 
+class PrivacyCeiling(Model):
+    """The privacy budget of a data set, for all jobs together."""
+
+    ledger: Path
+    """File that records what is spent. Name the same one for all jobs on the same data. A relative path starts at the policy file."""
+    epsilon: float = Field(gt=0)
+    """Most epsilon of all jobs in the ledger."""
+    delta: float = Field(DEFAULT_DELTA, ge=LEAST_DELTA, le=MOST_DELTA)
+    """Delta at which it holds."""
+
+
 class JobRule(Model):
     """What some jobs may do."""
 
@@ -82,6 +95,10 @@ class JobRule(Model):
     """``required``: send no update without masks, so that nobody learns it (docs/privacy.md)."""
     roster: Path | None = None
     """With masks: YAML file with the public keys of all whom the site accepts in a sum. A relative path starts at the policy file."""
+    privacy: PrivacyCeiling | None = None
+    """Train only with differential privacy, and only up to this ceiling (docs/differential-privacy.md)."""
+    job_privacy: PrivacyPlan | None = None
+    """The job's own privacy budget, exactly. ``fedcore site run`` sets it for its workers, to what was offered."""
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
         """Return what is not allowed."""
@@ -97,6 +114,15 @@ class JobRule(Model):
         problems = [f"{epochs:g} epochs in one round, at most {limits.epochs:g} are allowed"] if epochs > limits.epochs else []
         return problems + ([f"round {last_round}, at most {limits.rounds} are allowed"] if last_round > limits.rounds else [])
 
+    def check_privacy(self, plan: PrivacyPlan | None) -> list[str]:
+        """Return what is not allowed."""
+        if self.privacy is not None and plan is None:
+            return ["it would train without differential privacy"]
+        offered = self.job_privacy
+        # More rounds cost no more budget, and hub and coordinator do not learn of them at the same moment.
+        same = offered is None or (plan is not None and plan.model_copy(update={"rounds": offered.rounds}) == offered)
+        return [] if same else ["its privacy budget is not the one that was offered"]
+
     def check_code(self, entrypoint: str, installed: str) -> list[str]:
         """Return what is not allowed. ``installed`` is the checksum of the installed package."""
         if entrypoint != self.entrypoint:
@@ -106,7 +132,7 @@ class JobRule(Model):
 
     def check(self, offer: Offer, installed: str) -> list[str]:
         """Return what a job asks for and is not allowed."""
-        work = self.check_work(offer.epochs, offer.rounds)
+        work = self.check_work(offer.epochs, offer.rounds) + self.check_privacy(offer.privacy)
         clear = ["its updates would not be masked"] if self.secure_aggregation is not None and not offer.masked else []
         return self.check_code(offer.entrypoint, installed) + self.check_parameters(offer.parameters) + work + clear
 
@@ -174,10 +200,12 @@ def _located(policy: SitePolicy, folder: Path) -> SitePolicy:
     def located(path: Path | None) -> Path | None:
         return None if path is None else folder / path
 
-    jobs = tuple(
-        rule.model_copy(update={"data": rule.data.model_copy(update={"path": located(rule.data.path)}), "roster": located(rule.roster)})
-        for rule in policy.jobs
-    )
+    def located_rule(rule: JobRule) -> JobRule:
+        data = rule.data.model_copy(update={"path": located(rule.data.path)})
+        privacy = None if rule.privacy is None else rule.privacy.model_copy(update={"ledger": located(rule.privacy.ledger)})
+        return rule.model_copy(update={"data": data, "roster": located(rule.roster), "privacy": privacy})
+
+    jobs = tuple(map(located_rule, policy.jobs))
     return policy.model_copy(update={"jobs": jobs, "audit": located(policy.audit)})
 
 
@@ -227,12 +255,16 @@ class PolicyGuard:
         if self._policy is None or self._rule is None:
             return given
         rule = self._rule
-        changes = {
+        changes: dict[str, Any] = {
             "data_dir": given.data_dir or rule.data.path,
             "min_count": self._policy.reveal.min_count,
             "secure_aggregation": given.secure_aggregation or rule.secure_aggregation is not None,
             "roster": given.roster or rule.roster,
         }
+        if rule.privacy is not None:
+            if given.privacy_ledger is not None:
+                self._refuse(["both the policy and --privacy-ledger name a privacy budget; keep one"])
+            changes |= {"privacy_ledger": rule.privacy.ledger, "epsilon_ceiling": rule.privacy.epsilon, "ceiling_delta": rule.privacy.delta}
         return given.model_copy(update=changes)
 
     # -- decisions -------------------------------------------------------------------------------------------------------------------------
@@ -246,7 +278,7 @@ class PolicyGuard:
             One is not; the coordinator is not told which.
         """
         if self._rule is not None:
-            self._refuse(self._rule.check_parameters(welcome.parameters))
+            self._refuse(self._rule.check_parameters(welcome.parameters) + self._rule.check_privacy(welcome.privacy))
         self._run = welcome.run_id
         self.record("registered", run=welcome.run_id, parameters=welcome.parameters)
 

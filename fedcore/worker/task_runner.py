@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.log import log_event, log_failure
 from fedcore.tasks.entrypoint import load_entrypoint
-from fedcore.tasks.errors import EntrypointError, InvalidParameterError, describe_error
+from fedcore.tasks.errors import EntrypointError, InvalidParameterError, NotPrivateError, describe_error
 from fedcore.tasks.task import Context, Evaluated, Work, creating_task
-from fedcore.wire.protocol import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.wire.protocol import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.worker.errors import WeightsMismatchError, WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
+from fedcore.worker.privacy_budget import open_budget
 from fedcore.worker.session import Abilities
 from fedcore.worker.weights import WeightsFile
 
@@ -49,9 +50,18 @@ class TaskRunner:
         Has the folder of the data, the file for the final model, and the factor by which to slow down the training.
     state_dir : Path
         Folder in which the task keeps its state. It is created if the task asks for it.
+    rounded : callable (samples) -> int
+        Returns the number of samples that the site tells.
     """
 
-    def __init__(self, create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, state_dir: Path) -> None:
+    def __init__(
+        self,
+        create_task: Callable[[Context], Task],
+        welcome: Welcome,
+        options: WorkerOptions,
+        state_dir: Path,
+        rounded: Callable[[int], int] = int,
+    ) -> None:
         self._slow = options.slow
         self._model_file = options.model_file
         self._parameters = welcome.parameters
@@ -66,21 +76,30 @@ class TaskRunner:
             site_dir=options.site_dir,
             min_count=options.min_count,
             log=lambda line: log_event("task", message=line),
+            private=welcome.privacy is not None,
         )
         with self._user_code("creating the task"), creating_task(context):
             self._task = create_task(context)
             samples = int(self._task.samples())
             eval_samples = int(self._task.eval_samples()) if hasattr(self._task, "eval_samples") else 0
             fingerprint = str(self._task.fingerprint()) if hasattr(self._task, "fingerprint") else ""
+            batch_size = int(self._task.private_batch_size()) if hasattr(self._task, "private_batch_size") else 0
         if not 1 <= samples <= MAX_SAMPLES:
             message = f"the task's samples() returned {samples}; a worker needs 1 to {MAX_SAMPLES} training samples"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        self._budget = open_budget(options, welcome, samples, batch_size, rounded)
+        if self._budget is not None:
+            samples = self._budget.samples
+        owner_allows = options.epsilon_ceiling is None or options.policy is not None  # a policy names the metrics that may leave
+        self._hides_metrics = welcome.privacy is not None and not (welcome.privacy.reveal_metrics and owner_allows)
+        if self._hides_metrics:
+            eval_samples = 0
         kinds = {TaskKind.INIT, TaskKind.TRAIN}
         if eval_samples > 0 and hasattr(self._task, "evaluate"):
             kinds.add(TaskKind.EVALUATE)
         if hasattr(self._task, "finish") or self._model_file is not None:
             kinds.add(TaskKind.FINISH)
-        self.abilities = Abilities(samples, max(eval_samples, 0), frozenset(kinds), fingerprint)
+        self.abilities = Abilities(samples, max(eval_samples, 0), frozenset(kinds), fingerprint, private=self._budget is not None)
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights."""
@@ -92,8 +111,13 @@ class TaskRunner:
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity) -> UpdateReport:
         """Train from the weights in ``file`` and write the new ones to it; measure the base first if the order says so.
 
-        If the activity is superseded meanwhile, neither the report nor the file is of any use.
+        If the activity is superseded meanwhile, neither the report nor the file is of any use. The report declines the round if the
+        privacy budget is spent.
         """
+        epochs = order.work.epochs if order.work is not None else 1.0
+        private = None if self._budget is None else self._budget.book(order.round, epochs)
+        if self._budget is not None and private is None:
+            return _report(order, None, samples=0, declined=BUDGET_SPENT)
         weights = file.tensors()
         evaluated = self._evaluate(weights) if order.evaluate else None
         slowdown = _Slowdown(self._slow, activity.superseded)
@@ -107,14 +131,15 @@ class TaskRunner:
             slowdown.wait()
 
         began = time.monotonic()
-        epochs = order.work.epochs if order.work is not None else 1.0
         with self._user_code("training"):
-            trained = self._task.train(weights, Work(epochs, order.seed, order.round, superseded, report))
+            trained = self._task.train(weights, Work(epochs, order.seed, order.round, superseded, report, private))
         slowdown.wait()
         seconds = time.monotonic() - began
         if not activity.superseded.is_set():
             with self._user_code("training"):
                 file.overwrite(trained.weights, any_length=self._any_length)
+        if self._budget is not None:  # the loss and the exact number of samples have no noise
+            return _report(order, evaluated, samples=self._budget.samples, seconds=seconds, epsilon=self._budget.epsilon)
         loss = trained.loss if trained.loss is not None and math.isfinite(trained.loss) else None
         return _report(order, evaluated, samples=int(trained.samples), seconds=seconds, train_loss=loss)
 
@@ -140,6 +165,8 @@ class TaskRunner:
         return report
 
     def _evaluate(self, weights: Weights) -> Evaluated:
+        if self._hides_metrics:  # also from a coordinator that asks although the worker has not offered them
+            return Evaluated(0)
         with self._user_code("evaluation"):
             evaluated: Evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
         finite = {str(name): float(value) for name, value in evaluated.metrics.items() if math.isfinite(value)}
@@ -157,6 +184,8 @@ class TaskRunner:
             if error.name in self._parameters:  # name and value stand in the job, so the coordinator knows them
                 message = f"spec.task.parameters.{error.name}: {self._parameters[error.name]!r} is not allowed ({message})"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, detail=str(error))) from error
+        except NotPrivateError as error:
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"differential privacy: {error}")) from error
         except WeightsMismatchError as error:
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, str(error), detail=error.detail)) from error
         except BaseException as error:
@@ -165,7 +194,14 @@ class TaskRunner:
 
 
 def _report(
-    order: TaskOrder, evaluated: Evaluated | None, *, samples: int, seconds: float = 0.0, train_loss: float | None = None
+    order: TaskOrder,
+    evaluated: Evaluated | None,
+    *,
+    samples: int,
+    seconds: float = 0.0,
+    train_loss: float | None = None,
+    epsilon: float | None = None,
+    declined: str = "",
 ) -> UpdateReport:
     return UpdateReport(
         base=order.base.id if order.base is not None else "",
@@ -173,6 +209,8 @@ def _report(
         metrics={} if evaluated is None else evaluated.metrics,
         eval_samples=0 if evaluated is None else evaluated.samples,
         train_loss=train_loss,
+        epsilon=epsilon,
+        declined=declined,
         seconds=seconds,
     )
 

@@ -37,7 +37,8 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
         **({} if job_dir is None else {"job_dir": str(job_dir)}),
         **({} if data_dir is None else {"data_dir": str(data_dir)}),
     }
-    job = {"replicas": spec.clients, "seed": spec.seed, "parameters": dict(spec.task.parameters)}
+    plan = None if spec.privacy_plan is None else spec.privacy_plan.to_wire()
+    job = {"replicas": spec.clients, "seed": spec.seed, "parameters": dict(spec.task.parameters), "privacy": plan}
     command = [sys.executable, "-P", "-c", "from fedcore.worker.trial import _main; _main()"]
     given = json.dumps([options, job, spec.task.initial_weights, spec.aggregation.algorithm])
     return subprocess.run(command, input=given, text=True, check=False).returncode == 0
@@ -48,7 +49,7 @@ def _main() -> None:
     algorithm = ALGORITHMS[name]
     welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, any_length=algorithm.any_length, **job)
     try:
-        _try(WorkerOptions.model_validate(options), welcome, initial_weights, algorithm)
+        _try(WorkerOptions.model_validate({**options, "state_dir": temporary_state_dir()}), welcome, initial_weights, algorithm)
     except WorkerExitError as error:
         status = error.status
         sys.exit(f"error: {status.message}{f': {status.detail}' if status.detail else ''}")

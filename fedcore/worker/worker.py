@@ -154,14 +154,14 @@ class WorkerLoop:
         options = policy.options(self._options)
         if options.secure_aggregation:
             demand_masks(welcome)
-        if welcome.client_sums is not None and (self._options.site or self._options.policy):
-            message = "the job has simulated clients, and a site trains only as itself"
+        if welcome.client_sums is not None and (options.site or options.policy or options.privacy_ledger or welcome.privacy):
+            message = "the job has simulated clients, and a site or a private worker trains only as itself"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         with self._heartbeat.activity(None):
             runner: TaskRunner | ClientRunner
             if welcome.client_sums is None:
                 state_dir = open_state_dir(options, self._stopping)
-                runner = TaskRunner(create_task, welcome, options, state_dir)
+                runner = TaskRunner(create_task, welcome, options, state_dir, policy.rounded)
                 self._masked = None if welcome.masking is None else MaskedUpdates(options, welcome, state_dir)
             else:
                 runner = ClientRunner(create_task, welcome, welcome.client_sums, options)
@@ -217,7 +217,7 @@ class WorkerLoop:
         self._deliver(update)
 
     def _make_update(self, order: TaskOrder, runner: TaskRunner | ClientRunner, base_id: str) -> _Update | None:
-        """Create the initial weights, or train; return None if the result is not needed any more."""
+        """Create the initial weights, or train; return None if the result is not needed any more, or the round was declined."""
         buffer = self._take_buffer()
         report: UpdateReport | None
         grid, base, changes = self._session.welcome.grid, b"", None
@@ -232,6 +232,9 @@ class WorkerLoop:
                 if grid is not None or self._packer is not None:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
+                if report is not None and report.declined:
+                    self._session.submit(order.round, self._policy.release(report, declined_round=order.round))
+                    return None
                 if report is not None and not activity.superseded.is_set():
                     if grid is not None:
                         changes = file.changes(base, grid, self._policy.rounded(report.samples))

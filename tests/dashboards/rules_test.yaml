@@ -313,6 +313,7 @@ tests:
       - {series: 'fedcore_operator_job_current_round{namespace="lab",federatedjob="a"}', values: 7x95}
       - {series: 'fedcore_operator_job_target_rounds{namespace="lab",federatedjob="a"}', values: 20x95}
       - {series: 'fedcore_operator_job_finished{namespace="lab",federatedjob="b",reason="Completed"}', values: _x5 1x90}
+      - {series: 'fedcore_operator_job_finished{namespace="lab",federatedjob="private",reason="PrivacyBudgetSpent"}', values: _x5 1x90}
       - {series: 'fedcore_operator_job_completion_timestamp_seconds{namespace="lab",federatedjob="b"}', values: 0x4 300x90}
     alert_rule_test:
       - {alertname: FedCoreJobFailed, eval_time: 4m, exp_alerts: []}

@@ -127,6 +127,7 @@ FROZEN = [
     ("workers.image", "other:1"),
     ("workers.template", {"metadata": {"labels": {"a": "b"}}}),
     ("security.tls", False),
+    ("privacy", {"epsilon": 3}),
 ]
 
 

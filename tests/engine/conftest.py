@@ -92,11 +92,11 @@ class Bottle:
     def reply(self, make):
         return self.answers.get(self.call(make))
 
-    def register(self, index, attempt=1, instance=None, samples=100, eval_samples=50, kinds=ALL_KINDS, name=None, session=None):
+    def register(self, index, attempt=1, instance=None, samples=100, eval_samples=50, kinds=ALL_KINDS, name=None, session=None, **more):
         session = session or f"s{index}.{attempt}"
         hello = Hello(
             protocol="1", name=name or f"worker-{index}", index=index, attempt=attempt, instance=instance or f"i{index}.{attempt}",
-            samples=samples, eval_samples=eval_samples, tasks=kinds,
+            samples=samples, eval_samples=eval_samples, tasks=kinds, **more,
         )  # fmt: skip
         return self.reply(lambda ticket: msg.RegisterWorker(ticket, hello, session))
 
@@ -126,7 +126,7 @@ class Bottle:
         """Register workers, make the first weights, and hand out round 1."""
         workers = range(self.spec.workers.replicas) if workers is None else workers
         for index in workers:
-            self.register(index, kinds=kinds)
+            self.register(index, kinds=kinds, private=self.spec.privacy is not None)
         if len(workers) < self.spec.workers.replicas:
             self.wait(SHORTEST_START_WAIT_SECONDS)
         for index in workers:

@@ -83,6 +83,7 @@ def test_every_default_is_the_documented_one():
         "cleanPodPolicy": "Running",
         "metrics": {"perWorker": "auto", "lingerSeconds": 45},
         "security": {"tls": True, "secureAggregation": {"mode": "off", "colluding": 1, "minimumCohort": 3}},
+        "privacy": None,
     }
 
 

@@ -26,6 +26,7 @@ _COMMAND = "correct the command in the template"
 
 ENDS = {
     "Completed": Explanation("all rounds are complete"),
+    "PrivacyBudgetSpent": Explanation("too few workers have privacy budget for another round; the last version is the final model"),
     "CheckpointFailed": Explanation(
         "the coordinator could not write a version of the model to its volume; the previous version is intact",
         "free space on the volume, or request a larger one in coordinator.checkpoint; " + _AGAIN,

@@ -101,6 +101,8 @@ PAYLOAD = counter(
 MODEL_BYTES = gauge("fedcore_model_bytes", "Size of one version of the model")
 UPLOADS_IN_FLIGHT = gauge("fedcore_uploads_in_flight", "Uploads being received")
 TRAIN_LOSS = gauge("fedcore_train_loss", "Training loss of the last closed round, weighted by samples")
+EPSILON_SPENT = gauge("fedcore_privacy_spent_epsilon", "Most privacy budget that a worker has spent; only with spec.privacy")
+EPSILON_BUDGET = gauge("fedcore_privacy_budget_epsilon", "Privacy budget of each worker; only with spec.privacy")
 
 RPC_REQUESTS = counter(
     "fedcore_rpc_requests_total",
@@ -137,7 +139,7 @@ CATALOGUE = (
     *(DECLARED_WORKERS, REQUIRED_UPDATES, ACCEPTED_UPDATES, QUORUM_MET, QUORUM_LOST_TIME, LOSS_GRACE, QUORUM_WAIT),
     *(LAST_ACCEPTED, LAST_PARTICIPANTS, LAST_STRAGGLERS, LAST_SAMPLES),
     *(WORKERS, REGISTRATIONS, ROUND_TRIP, UPDATES, UPDATES_REJECTED, STALENESS, STRAGGLERS, WORKERS_LOST, DEADLINES_MISSED, SAMPLES),
-    *(ASSIGNED_EPOCHS, ADJUSTMENTS, PAYLOAD, MODEL_BYTES, UPLOADS_IN_FLIGHT, TRAIN_LOSS),
+    *(ASSIGNED_EPOCHS, ADJUSTMENTS, PAYLOAD, MODEL_BYTES, UPLOADS_IN_FLIGHT, TRAIN_LOSS, EPSILON_SPENT, EPSILON_BUDGET),
     *(RPC_REQUESTS, RPC_DURATION, REQUESTS_REFUSED),
     *(EVAL_ACCURACY, EVAL_LOSS, EVAL_VERSION, EVAL_METRIC, TRACKER_ERRORS, SERIES_DROPPED),
     *PER_WORKER,

@@ -88,6 +88,9 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _last_round(history)
     yield from _evaluation(engine)
     yield m.RESTARTS, (), resumes
+    if engine.spec.privacy is not None:
+        yield m.EPSILON_SPENT, (), engine.epsilon or 0.0
+        yield m.EPSILON_BUDGET, (), engine.spec.privacy.epsilon
     if history.model_bytes is not None:
         yield m.MODEL_BYTES, (), history.model_bytes
 

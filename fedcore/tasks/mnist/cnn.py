@@ -36,6 +36,7 @@ def task(context: Context) -> TorchTask:
         eval_data=_tensors(held_out),
         batch_size=settings.batch_size,
         proximal_mu=settings.proximal_mu,
+        private=context.private,
     )
 
 

@@ -5,7 +5,7 @@ For machines without PyTorch, and for tests: a worker starts in a fraction of a 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,7 @@ from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
     from fedcore.tasks.mnist.dataset import Digits
+    from fedcore.tasks.private_steps import PrivateSteps
 
 
 Floats = NDArray[np.float32]
@@ -29,7 +30,7 @@ _EVAL_BATCH_SIZE = 1000
 def numpy_task(context: Context) -> DigitsPerceptron:
     """Create the task for one worker. By default learningRate is 0.1 and momentum 0.9; see `read_settings` for all parameters."""
     settings = read_settings(context, learning_rate=0.1, momentum=0.9)
-    return DigitsPerceptron(settings, *load_shares(context, settings))
+    return DigitsPerceptron(settings, *load_shares(context, settings), private=context.private)
 
 
 class DigitsPerceptron:
@@ -38,7 +39,8 @@ class DigitsPerceptron:
     Its weights are ``hidden.weight`` (784, 64), ``hidden.bias`` (64), ``output.weight`` (64, 10) and ``output.bias`` (10), all float32.
     """
 
-    def __init__(self, settings: MnistSettings, train: Digits, held_out: Digits) -> None:
+    def __init__(self, settings: MnistSettings, train: Digits, held_out: Digits, *, private: bool = False) -> None:
+        self._private = private
         self._settings = settings
         self._images = _scale(train.images)
         self._labels = train.labels
@@ -47,6 +49,10 @@ class DigitsPerceptron:
     def samples(self) -> int:
         """Return the number of this worker's training images."""
         return len(self._labels)
+
+    def private_batch_size(self) -> int:
+        """Return the mean size of a batch in a job with differential privacy, otherwise 0."""
+        return self._settings.batch_size if self._private else 0
 
     def initial_weights(self, seed: int) -> Weights:
         """Return biases of 0 and normally distributed weights (He et al. 2015, arXiv:1502.01852, section 2.2)."""
@@ -64,10 +70,10 @@ class DigitsPerceptron:
         momentum, mu = np.float32(self._settings.momentum), np.float32(self._settings.proximal_mu)
         new = {name: np.array(value, np.float32) for name, value in weights.items()}
         velocity = {name: np.zeros_like(value) for name, value in new.items()}
-        batches = Batches(self.samples(), self._settings.batch_size, work.epochs, work.seed)
+        batches = work.private or Batches(self.samples(), self._settings.batch_size, work.epochs, work.seed)
         loss_sum, samples = 0.0, 0
         for done, indices in enumerate(batches, 1):
-            loss, gradients = _gradients(new, self._images[indices], self._labels[indices])
+            loss, gradients = _gradients(new, self._images[indices], self._labels[indices], work.private)
             for name, gradient in gradients.items():
                 # FedProx adds the gradient of mu/2 * |w - base|^2: Li et al. 2020, arXiv:1812.06127, section 3.
                 full = gradient + mu * (new[name] - weights[name]) if mu else gradient
@@ -78,7 +84,7 @@ class DigitsPerceptron:
             work.report(done / len(batches))
             if work.superseded():
                 break
-        return Trained(dict(new), self.samples(), _finite(loss_sum / samples))
+        return Trained(dict(new), self.samples(), None if work.private else _finite(loss_sum / samples))
 
     def eval_samples(self) -> int:
         """Return the number of this worker's held-out images."""
@@ -113,20 +119,32 @@ def _cross_entropy(scores: Floats, labels: NDArray[np.uint8]) -> Floats:
     return losses
 
 
-def _gradients(weights: Weights, images: Floats, labels: NDArray[np.uint8]) -> tuple[float, dict[str, NDArray[Any]]]:
-    """Return the mean cross-entropy of a batch and its gradient for each tensor."""
+def _gradients(weights: Weights, images: Floats, labels: NDArray[np.uint8], private: PrivateSteps | None = None) -> tuple[float, Weights]:
+    """Return the mean cross-entropy of a batch and its gradient for each tensor; with ``private`` NaN and the noisy gradient."""
     hidden, scores = _forward(weights, images)
     error = np.exp(scores - scores.max(1, keepdims=True))
     error /= error.sum(1, keepdims=True)
     error[np.arange(len(labels)), labels] -= 1
-    error /= np.float32(len(labels))
+    if private is None:
+        error /= np.float32(len(labels))
     back = (error @ weights["output.weight"].T) * (hidden > 0)
+    if private is not None:
+        # A record's gradient in a linear layer is an outer product, so its norm is a product of norms: Goodfellow 2015, arXiv:1510.01799.
+        first, second = (
+            (np.square(inputs, dtype=np.float64).sum(1) + 1) * np.square(errors, dtype=np.float64).sum(1)
+            for inputs, errors in ((images, back), (hidden, error))
+        )
+        factors = private.clip_factors(np.sqrt(first + second))
+        kept = factors > 0
+        images, hidden, back, error = images[kept], hidden[kept], back[kept] * factors[kept, None], error[kept] * factors[kept, None]
     gradients = {
         "hidden.weight": images.T @ back,
         "hidden.bias": back.sum(0),
         "output.weight": hidden.T @ error,
         "output.bias": error.sum(0),
     }
+    if private is not None:
+        return np.nan, {name: private.noisy_mean(total).astype(np.float32) for name, total in gradients.items()}
     return float(_cross_entropy(scores, labels).mean()), gradients
 
 

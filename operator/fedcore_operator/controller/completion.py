@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.reasons import EndReason
+from fedcore.engine.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import ProgressStatus, ResultStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, set_condition
 from fedcore_operator.api.job import Job
@@ -32,7 +32,7 @@ def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
     """
     for pod in reversed(pods.attempts(None)):
         result = None if pod.exit is None else pod.exit.result
-        if result is not None and (pod.attempt == status.coordinator.attempt or result.reason is EndReason.COMPLETED):
+        if result is not None and (pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES):
             return result
     return None
 
@@ -43,7 +43,7 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     met_at = status.quorum_first_met_time or (now if result.rounds else None)
     written = ResultStatus(reason=str(result.reason), rounds=result.rounds, metrics=metrics, artifact=result.artifact, sha256=result.sha256)
     status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
-    if result.reason is not EndReason.COMPLETED:
+    if result.reason not in SUCCESSES:
         return fail(status, job, result.reason, result.message, now)
     accuracy = next((metric.value for metric in metrics if metric.name == "accuracy"), "")
     message = result.message or f"{result.rounds} rounds" + (f", accuracy {accuracy}" if accuracy else "")
@@ -52,7 +52,7 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     if metrics:
         final |= {"metrics": metrics, "accuracy": accuracy, "metrics_version": result.rounds}
     progress = (status.progress or ProgressStatus()).model_copy(update=final)
-    return _end(status.model_copy(update={"progress": progress}), job, ConditionType.COMPLETE, EndReason.COMPLETED, message, now)
+    return _end(status.model_copy(update={"progress": progress}), job, ConditionType.COMPLETE, result.reason, message, now)
 
 
 def fail(status: Status, job: StoredJob, reason: EndReason | str, message: str, now: datetime) -> Status:

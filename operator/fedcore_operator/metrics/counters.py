@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import ProcessCollector
 
 from fedcore import __version__
-from fedcore.engine.reasons import EndReason
+from fedcore.engine.reasons import SUCCESSES
 from fedcore.metrics import BUILD_INFO, build
 from fedcore_operator.api.conditions import ConditionType, condition, end_reason, is_finished
 from fedcore_operator.metrics import catalogue as metrics
@@ -85,4 +85,4 @@ class OperatorCounters:
 
 
 def _result(reason: str) -> str:
-    return "succeeded" if reason == EndReason.COMPLETED else "failed"
+    return "succeeded" if reason in SUCCESSES else "failed"

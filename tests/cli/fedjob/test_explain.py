@@ -46,7 +46,7 @@ def test_every_end_has_words(reason):
     assert f"({reason})" in text
     assert "It is so." in text or "it is so" in text
     assert ("What to do: " in text) == bool(ENDS[reason].do)
-    assert reason is EndReason.COMPLETED or ENDS[reason].do, "who is told that it failed wants to know what to do"
+    assert EXIT_CODE[reason] == 0 or ENDS[reason].do, "who is told that it failed wants to know what to do"
 
 
 def test_no_end_is_explained_that_there_is_not():

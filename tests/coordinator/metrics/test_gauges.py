@@ -155,3 +155,12 @@ def test_end_has_the_same_word_in_metric_summary_and_log_and_the_code_that_goes_
     assert code == EXIT_CODE[reason] == summary["exit_code"] == last.exit_code
     assert seen.one("fedcore_phase", "phase") == summary["phase"]
     assert seen.value("fedcore_run_end_timestamp_seconds") > 0
+
+
+def test_only_a_private_job_has_series_of_its_budget():
+    def budget(job):
+        return [value for metric, _, value in job_series(job.engine, MetricsState(), resumes=0) if "privacy" in metric.name]
+
+    private = Job(privacy={"epsilon": 3})
+    private.engine.epsilon = 1.25
+    assert (budget(Job()), budget(private)) == ([], [1.25, 3])

@@ -70,3 +70,8 @@ def test_the_last_poll_is_kept_even_if_the_progress_is_recent():
 def test_rounds_between_two_reconciles_had_a_quorum(result, met_at, quorum):
     status = after(make_pod(exit=result), running_status(("QuorumMet", "False", "BelowQuorum"), quorumFirstMetTime=None))
     assert (status.quorum_first_met_time, condition(status, "QuorumMet").status) == (met_at, quorum)
+
+
+def test_a_job_that_has_spent_its_privacy_budget_is_complete():
+    status = after(make_pod(exit=exited(EndReason.PRIVACY_BUDGET_SPENT, rounds=19, message="m")), running_status())
+    assert (condition(status, "Complete").reason, status.progress.display) == ("PrivacyBudgetSpent", "19/20")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from fedcore_operator.resources.pod_template import template_problems
 from fedcore_operator.resources.pods import dry_run_manifests, resolve_images, worker_pod
 from fedcore_operator.resources.worker_state import state_claim
 from support.operator_objects import SETTINGS, make_job
@@ -31,3 +32,9 @@ def test_only_claims_from_the_template_are_the_jobs():
     assert claim["spec"] == {"accessModes": ["ReadWriteOnce"], "storageClassName": "gp3"}
     assert state_claim(job, 0) in dry_run_manifests(job, SETTINGS)
     assert state_claim(make_job({"workers.stateClaimName": "site-{index}"}), 3) is None
+
+
+def test_a_private_job_needs_a_claim_for_its_ledgers():
+    (problem,) = template_problems(make_job({"privacy": {"epsilon": 3}}).spec)
+    assert "would forget the budget" in problem
+    assert template_problems(make_job({"privacy": {"epsilon": 3}, "workers.stateClaimName": "state"}).spec) == []

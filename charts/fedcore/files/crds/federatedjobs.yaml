@@ -662,6 +662,38 @@ spec:
                         minimum: 3
                         maximum: 1000
                         default: 3
+              privacy:
+                description: Differential privacy for each record. If unset, workers add no noise.
+                type: object
+                properties:
+                  unit:
+                    description: 'What is protected: one training sample of one worker.'
+                    type: string
+                    default: record
+                    enum:
+                    - record
+                  epsilon:
+                    description: Budget of each worker for the whole job; less is more private. The noise follows from it, with rounds, epochs and batch size.
+                    type: number
+                    maximum: 50.0
+                  delta:
+                    description: The delta of (epsilon, delta)-differential privacy. Choose it well below 1 divided by a worker's samples.
+                    type: number
+                    minimum: 1.0e-10
+                    maximum: 0.01
+                    default: 1.0e-05
+                  clip:
+                    description: Largest L2 norm of one record's gradient; a longer one is scaled down.
+                    type: number
+                    minimum: 1.0e-06
+                    maximum: 1000000.0
+                    default: 1.0
+                  revealMetrics:
+                    description: Evaluate versions on the workers' held-out data. These metrics get no noise, so the held-out records are not protected.
+                    type: boolean
+                    default: false
+                required:
+                - epsilon
               managedBy:
                 description: Name of another controller that manages this job. FedCore's operator ignores the job if this is set.
                 type: string
@@ -678,6 +710,8 @@ spec:
               rule: self.security.secureAggregation.mode == 'off' || (self.transport.upload.startsWith('fixed') && !has(self.quorum.workersPerRound))
             - message: this transport.upload has no meaning with simulated clients or this algorithm; use weights
               rule: self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi', 'trimmedmean'] && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi']))
+            - message: privacy cannot be used with simulated clients
+              rule: '!(has(self.privacy) && has(self.simulation))'
             - message: managedBy is immutable
               rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
             - message: quorum.workersPerRound is not for simulated clients; use simulation.clientsPerRound
@@ -1180,6 +1214,8 @@ spec:
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.security) == has(oldSelf.spec.security) && (!has(self.spec.security) || self.spec.security == oldSelf.spec.security))'
+        - message: spec.privacy is immutable once the job has started
+          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
         - message: workers.replicas is immutable once a job with simulated clients has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted

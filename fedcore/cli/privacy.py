@@ -1,0 +1,55 @@
+"""``fedcore privacy``: show what the jobs in a privacy ledger have spent."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+from rich.table import Table
+
+from fedcore.privacy.accounting import compute_epsilon
+from fedcore.privacy.errors import AccountingError
+from fedcore.privacy.ledger import Booking, read_ledger
+from fedcore.text import printable
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def show_ledger(path: Path, delta: float, *, as_json: bool) -> int:
+    """Print the epsilon of each run, and of all together. Return the exit code: 0, or 2 if the ledger cannot be read."""
+    try:
+        spent = _summarise(read_ledger(path), delta)
+    except AccountingError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    if as_json:
+        print(json.dumps(spent))
+        return 0
+    if spent["runs"]:
+        table = Table(*spent["runs"][0], box=None, pad_edge=False)
+        for run in spent["runs"]:
+            table.add_row(*(f"{value:.3f}" if isinstance(value, float) else printable(str(value)) for value in run.values()))
+        Console(markup=False).print(table)
+    print(f"Spent together: epsilon {spent['epsilon']:.3f} at delta {delta:g}")
+    return 0
+
+
+def _summarise(bookings: list[Booking], delta: float) -> dict[str, Any]:
+    runs: dict[str, list[Booking]] = {}
+    for booking in bookings:
+        runs.setdefault(booking.run, []).append(booking)
+    rows = [
+        {
+            "job": own[0].job,
+            "run": run,
+            "began": own[0].at.date().isoformat(),
+            "trainings": len(own),
+            "steps": sum(one.steps for one in own),
+            "epsilon": compute_epsilon(own, delta),
+        }
+        for run, own in runs.items()
+    ]
+    return {"epsilon": compute_epsilon(bookings, delta), "delta": delta, "runs": rows}

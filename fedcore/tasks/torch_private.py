@@ -1,0 +1,111 @@
+"""Clipped gradients of single records, for ``TorchTask(private=True)``.
+
+The model and the loss see each record as a batch of one, so that no record can change the gradient of another. Taking the gradient of a
+whole batch apart with hooks, as Opacus does by default, cannot promise that: a loss with class weights, or a mean over tokens, divides by a
+number that depends on all records. `torch.func.vmap` computes many such batches at once; a model that it cannot handle takes them in turn.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.instancenorm import _InstanceNorm
+
+from fedcore.tasks.errors import NotPrivateError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from fedcore.tasks.private_steps import PrivateSteps
+
+_VALUES_AT_ONCE = 2**24
+"""Most values of gradients that are computed together: 64 MiB of float32."""
+
+
+def check_layers(module: nn.Module) -> None:
+    """Refuse layers that would store something of the data without noise, in the mode that each is in.
+
+    Raises
+    ------
+    NotPrivateError
+        There is such a layer.
+    """
+    for name, layer in module.named_modules():
+        which = f"{name or 'the model'} ({type(layer).__name__})"
+        if layer.training and (isinstance(layer, _BatchNorm) or (isinstance(layer, _InstanceNorm) and layer.track_running_stats)):
+            raise NotPrivateError(f"{which} uses statistics of several records, which get no noise; use GroupNorm, or freeze it")
+        if getattr(layer, "max_norm", None) is not None and isinstance(layer, (nn.Embedding, nn.EmbeddingBag)):
+            raise NotPrivateError(f"{which} rescales the rows that records use, which reveals them; remove max_norm")
+        if any(parameter.is_complex() and parameter.requires_grad for parameter in layer.parameters(recurse=False)):
+            raise NotPrivateError(f"{which} has complex parameters; store them as pairs of real numbers")
+
+
+class RecordGradients(nn.Module):
+    """Sets the gradients of a module as DP-SGD does.
+
+    Parameters
+    ----------
+    module : nn.Module
+    loss : callable (batch) -> scalar Tensor
+        Applies the module to a batch, and returns its loss.
+    steps : PrivateSteps
+    """
+
+    def __init__(self, module: nn.Module, loss: Callable[[Any], Tensor], steps: PrivateSteps) -> None:
+        super().__init__()
+        self.module = module
+        self._loss = loss
+        self._steps = steps
+        self._trainable = {name: parameter for name, parameter in self.named_parameters() if parameter.requires_grad}
+        self._sizes = [parameter.numel() for parameter in self._trainable.values()]
+
+    def forward(self, batch: Any) -> Tensor:
+        """Return the loss of a batch."""
+        return self._loss(batch)
+
+    def most_at_once(self, record: Any) -> int:
+        """Return how many records a part may have, after a trial with this batch of one."""
+        try:
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", "There is a performance drop")  # vmap would take them in turn itself, as for an LSTM
+                self._together(record)
+        except (RuntimeError, ValueError, TypeError, AttributeError, UserWarning):
+            return 1  # vmap or this PyTorch cannot do it; an error of the model is raised again by the first step
+        return max(1, min(2 * self._steps.batch_size, _VALUES_AT_ONCE // sum(self._sizes)))
+
+    def set_gradients(self, parts: Iterable[tuple[int, Any]]) -> None:
+        """Give each trainable parameter its noisy gradient, for a batch in parts: the number of records and the records of each."""
+        total = np.zeros(sum(self._sizes))
+        for count, part in parts:
+            gradients = self._alone(part) if count == 1 else self._together(part)
+            rows = torch.cat([gradient.reshape(count, -1).float() for gradient in gradients], 1)
+            factors = self._steps.clip_factors(torch.linalg.vector_norm(rows, dim=1).cpu().numpy())
+            total += (torch.from_numpy(factors).to(rows) @ rows.nan_to_num_(0, 0, 0)).cpu().numpy()
+        means = torch.from_numpy(self._steps.noisy_mean(total)).split_with_sizes(self._sizes)
+        for parameter, mean in zip(self._trainable.values(), means, strict=True):
+            parameter.grad = mean.reshape(parameter.shape).to(parameter)
+
+    def _alone(self, record: Any) -> list[Tensor]:
+        parameters = list(self._trainable.values())
+        found: Iterable[Tensor | None] = torch.autograd.grad(self._loss(record), parameters, allow_unused=True)
+        return [torch.zeros_like(like) if one is None else one.to_dense() for one, like in zip(found, parameters, strict=True)]
+
+    def _together(self, records: Any) -> list[Tensor]:
+        def loss(parameters: dict[str, Tensor], record: Any) -> Any:
+            return torch.func.functional_call(self, parameters, (_as_batch(record),))
+
+        values = {name: parameter.detach() for name, parameter in self._trainable.items()}
+        found = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0), randomness="different")(values, records)
+        return [found[name] for name in values]
+
+
+def _as_batch(record: Any) -> Any:
+    if isinstance(record, Tensor):
+        return record.unsqueeze(0)
+    return {name: _as_batch(part) for name, part in record.items()} if isinstance(record, Mapping) else [_as_batch(part) for part in record]
