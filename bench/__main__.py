@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
-from bench.masks import measure_masks
+from bench.masks import measure_masked_round, measure_masks
 from bench.memory import measure_memory, measure_soak
 from bench.page import measure_page
 from bench.report import measure_report
@@ -81,6 +81,17 @@ def parser() -> argparse.ArgumentParser:
     _size(masks, workers=8, mb=100.0)
     masks.add_argument("--repeats", type=int, default=5)
 
+    masked = benches.add_parser("masked-round", help="a masked round with 5 s of training, relative to one without masks")
+    _size(masked, workers=8, mb=10.0)
+    masked.add_argument("--repeats", type=int, default=3)
+
+    privacy = benches.add_parser("privacy", help="accuracy and epsilon with differential privacy, beside the same job without")
+    privacy.add_argument("--seeds", type=int, default=3, help="number of pairs of runs (3)")
+
+    audit = benches.add_parser("audit", help="how well a planted record can be found in private updates, and in those without noise")
+    audit.add_argument("--epsilon", type=float, default=3.0, help="privacy budget (3)")
+    audit.add_argument("--trials", type=int, default=2000, help="number of trainings with the record, and without it (2000)")
+
     transports = benches.add_parser("bytes", help="bytes and accuracy with each way to send updates, relative to complete weights")
     transports.add_argument("--transports", nargs="+", default=["bfloat16", "int8"], help="values of spec.transport.upload (bfloat16 int8)")
     transports.add_argument("--rounds", type=int, default=10, help="number of rounds of each run (10)")
@@ -137,10 +148,16 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs)
         case "masks":
             return measure_masks(given.workers, given.mb, given.repeats)
+        case "masked-round":
+            return measure_masked_round(given.workers, given.mb, given.repeats)
         case "lora":
             from bench.lora import measure_lora  # needs packages of its own
 
             return measure_lora(given.workers)
+        case "privacy" | "audit":
+            from bench.privacy import measure_audit, measure_privacy  # needs PyTorch and Opacus
+
+            return measure_privacy(given.seeds) if given.bench == "privacy" else measure_audit(given.epsilon, given.trials)
         case "bytes":
             return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds)
         case "simulate":

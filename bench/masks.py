@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from bench.figures import machine, spread
+from bench.job import echo_job, start_coordinator, start_workers
 from fedcore.aggregation.fixed_point import Encoder, declare_grid
 from fedcore.aggregation.safetensors_header import Layout, Tensor
 from fedcore.secure_aggregation.masks import Masks
@@ -35,6 +36,31 @@ def measure_masks(workers: int, megabytes: float, repeats: int) -> dict[str, Any
             hide.append(_timed(partial(_hide, width, keys, body))[1])
         found[f"fixed{width}"] = {**spread("masks_s", hide, 2), **spread("words_s", encode, 2), "bytes_ratio": body.nbytes / len(base)}
     return {"bench": "masks", "workers": workers, "mb": megabytes, "repeats": repeats, **found, **machine()}
+
+
+def measure_masked_round(workers: int, megabytes: float, repeats: int) -> dict[str, Any]:
+    """Return the duration of a masked round with 5 s of training, relative to one in which workers send their weights."""
+    masks = "  transport: {upload: fixed40}\n  security: {secureAggregation: {mode: required}}\n"
+    pairs = [(_round_seconds(workers, megabytes, masks), _round_seconds(workers, megabytes, "")) for _ in range(repeats)]
+    return {
+        "bench": "masked-round",
+        "workers": workers,
+        "mb": megabytes,
+        **spread("ratio", [ours / control for ours, control in pairs], 3),
+        **spread("round_s", [ours for ours, _ in pairs], 2),
+        **spread("control_s", [control for _, control in pairs], 2),
+        **machine(),
+    }
+
+
+def _round_seconds(workers: int, megabytes: float, more: str) -> float:
+    task = "bench.echo:WaitingTask"
+    with (
+        start_coordinator(echo_job(workers, megabytes, 3, task) + more) as coordinator,
+        start_workers(coordinator, workers, entrypoint=task),
+    ):
+        coordinator.finish()
+        return coordinator.seconds(2, 3) / 2
 
 
 def _hide(width: int, keys: list[bytes], body: memoryview) -> None:

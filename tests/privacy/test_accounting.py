@@ -1,0 +1,43 @@
+"""Epsilon against a closed formula, a second accountant, and an attack."""
+
+import math
+from statistics import NormalDist
+
+import pytest
+
+from bench.privacy import measure_audit, opacus_epsilon
+from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
+from fedcore.privacy.errors import AccountingError
+
+pytestmark = pytest.mark.torch
+
+
+def steps(rate, noise, number):
+    return GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=number)
+
+
+def test_without_sampling_it_is_the_analytic_gaussian_mechanism():
+    """Balle and Wang, ICML 2018, arXiv:1805.06530, theorem 8."""
+    epsilon = compute_epsilon([steps(1, 10, 20), steps(1, 5, 4), steps(1, 10, 28)], 1e-5)
+    mu, cdf = math.sqrt(48 / 100 + 4 / 25), NormalDist().cdf
+    assert 0.99e-5 < cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * cdf(-mu / 2 - epsilon / mu) <= 1e-5
+
+
+def test_with_sampling_opacus_agrees():
+    history = [steps(0.01, 1.5, 500), steps(0.05, 2.0, 100)]
+    assert compute_epsilon(history, 1e-5) == pytest.approx(opacus_epsilon(history, 1e-5) - 0.01, abs=0.002)
+
+
+def test_the_noise_uses_the_budget_and_no_more():
+    noise = calibrate_noise(0.1, 100, 1.0, 1e-6)
+    assert 0.995 < compute_epsilon([steps(0.1, noise, 10)] * 10, 1e-6) <= 1.0
+
+
+def test_a_budget_that_no_noise_keeps_is_named():
+    with pytest.raises(AccountingError, match=r"no noise keeps 10000 steps within epsilon 0\.001"):
+        calibrate_noise(1.0, 10_000, 0.001, 1e-5)
+
+
+def test_a_planted_record_is_found_only_without_noise():
+    found = measure_audit(1.0, 240, risk=1e-6)
+    assert found["lower_bound"] < found["epsilon"] < found["control_lower_bound"]
