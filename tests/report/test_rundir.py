@@ -12,20 +12,20 @@ from support.events import event_line
 ROUNDS_CSV = """\
 round,resume,outcome,opened_at,duration_s,overhead_s,participants,required,accepted,late,duplicate,rejected,stragglers,lost,\
 deadlines_missed,quorum_wait_s,round_trip_p50_s,round_trip_p95_s,round_trip_max_s,slowest_worker,aggregation_s,checkpoint_s,samples,\
-epochs_min,epochs_median,epochs_max,bytes_sent,bytes_received,train_loss,accuracy,loss
-1,0,full,2026-11-24T09:11:04.000Z,1.0,0.25,2,2,2,0,1,1,0,0,0,0.25,0.875,0.9875,1.0,worker-1,0.02,0.01,200,0.5,0.75,1.0,810,1220,0.5,0.625,1.25
-2,0,full,2026-11-24T09:11:05.125Z,1.375,,2,2,2,1,0,0,0,1,0,0.5,0.625,0.7375,0.75,worker-1,0.02,0.01,200,0.25,0.625,1.0,800,800,0.5,0.875,0.5
+epochs_min,epochs_median,epochs_max,bytes_sent,bytes_received,train_loss,accuracy,loss,epsilon
+1,0,full,2026-11-24T09:11:04.000Z,1.0,0.25,2,2,2,0,1,1,0,0,0,0.25,0.875,0.9875,1.0,worker-1,0.02,0.01,200,0.5,0.75,1.0,810,1220,0.5,0.625,1.25,
+2,0,full,2026-11-24T09:11:05.125Z,1.375,,2,2,2,1,0,0,0,1,0,0.5,0.625,0.7375,0.75,worker-1,0.02,0.01,200,0.25,0.625,1.0,800,800,0.5,0.875,0.5,
 """
 UPDATES_CSV = """\
 time,resume,round,worker,attempt,result,reason,round_trip_s,train_s,epochs,samples,bytes,staleness_rounds,base_version,train_loss,\
-eval_accuracy,eval_loss
-2026-11-24T09:11:04.750Z,0,1,worker-0,1,accepted,,0.75,0.5,1.0,100,400,0,0,0.5,,
-2026-11-24T09:11:04.800Z,0,1,worker-1,1,rejected,non_finite,,,1.0,100,400,0,0,0.5,,
-2026-11-24T09:11:05.000Z,0,1,worker-1,1,accepted,,1.0,0.875,0.5,100,400,0,0,0.5,,
-2026-11-24T09:11:05.010Z,0,1,worker-1,1,duplicate,,,,1.0,100,400,0,0,0.5,,
-2026-11-24T09:11:05.200Z,0,1,worker-1,1,stale,,1.2,,1.0,100,400,1,0,0.5,,
-2026-11-24T09:11:06.000Z,0,2,worker-0,1,accepted,,0.5,0.25,1.0,100,400,0,1,0.5,0.5,1.5
-2026-11-24T09:11:06.500Z,0,2,worker-1,1,accepted,,0.75,0.5,0.25,100,400,0,1,0.5,0.75,1.0
+eval_accuracy,eval_loss,epsilon
+2026-11-24T09:11:04.750Z,0,1,worker-0,1,accepted,,0.75,0.5,1.0,100,400,0,0,0.5,,,
+2026-11-24T09:11:04.800Z,0,1,worker-1,1,rejected,non_finite,,,1.0,100,400,0,0,0.5,,,
+2026-11-24T09:11:05.000Z,0,1,worker-1,1,accepted,,1.0,0.875,0.5,100,400,0,0,0.5,,,
+2026-11-24T09:11:05.010Z,0,1,worker-1,1,duplicate,,,,1.0,100,400,0,0,0.5,,,
+2026-11-24T09:11:05.200Z,0,1,worker-1,1,stale,,1.2,,1.0,100,400,1,0,0.5,,,
+2026-11-24T09:11:06.000Z,0,2,worker-0,1,accepted,,0.5,0.25,1.0,100,400,0,1,0.5,0.5,1.5,
+2026-11-24T09:11:06.500Z,0,2,worker-1,1,accepted,,0.75,0.5,0.25,100,400,0,1,0.5,0.75,1.0,
 """
 
 
