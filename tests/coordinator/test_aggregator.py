@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 from pathlib import Path
 
@@ -111,6 +112,7 @@ def open_files():
 
 
 def test_earlier_bases_are_closed(start, upload, updates):
+    gc.collect()  # or files of earlier tests may be closed between two counts
     aggregator, _ = start()
 
     async def rounds():

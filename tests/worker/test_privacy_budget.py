@@ -93,7 +93,7 @@ def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path, asked):
 @pytest.mark.parametrize("plan", [None, PLAN.model_copy(update={"epsilon": 2})], ids=["none", "more than offered"])
 def test_the_policy_of_a_site_has_the_last_word(tmp_path, plan):
     privacy = {"privacy": {"ledger": "patients.ledger", "epsilon": 8}, "jobPrivacy": PLAN.to_wire()}
-    rule = {"name": "*", "entrypoint": "a:b", "parameters": {"images": "any"}, "limits": {"epochs": 1, "rounds": 4}, **privacy}
+    rule = {"name": "*", "entrypoint": "a:b", "parameters": welcome().parameters, "limits": {"epochs": 1, "rounds": 4}, **privacy}
     (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
     given = options(policy=tmp_path / "site.yaml", job="study")
     guard = PolicyGuard(given)
