@@ -1,5 +1,6 @@
 """helm, and what it makes of the chart."""
 
+import re
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -8,6 +9,13 @@ import pytest
 import yaml
 
 CHART = Path(__file__).parents[2] / "charts/fedcore"
+
+
+class HelmLoader(yaml.SafeLoader):
+    """Reads ``1e-05`` as the number that it is for helm and Kubernetes."""
+
+
+HelmLoader.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"^\de-\d+$"), "123456789")
 
 
 class Rendered(list):
@@ -38,6 +46,6 @@ def render(helm):
     @cache  # most tests look at the same chart
     def render(*values):
         done = helm("template", "r", str(CHART), "--namespace=own", "--kube-version=1.31.0", *values)
-        return Rendered(one for one in yaml.safe_load_all(done.stdout) if one)
+        return Rendered(one for one in yaml.load_all(done.stdout, HelmLoader) if one)
 
     return render
