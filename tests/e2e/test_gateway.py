@@ -2,20 +2,27 @@
 
 import json
 import os
-import re
+import signal
+import statistics
 import subprocess
 import sys
 import time
+from contextlib import ExitStack, contextmanager, suppress
 
+import psutil
 import pytest
 
 from fedcore import __version__
+from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
 from tests.cluster.fixtures import own_cluster
+from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import IMAGES, STUDY, SYSTEM, Gateway
 from tests.e2e.jobs import SLOW_ROUNDS, apply_slow_job
+from tests.e2e.nodes import kill_container
+from tests.e2e.runs import CLAIM, read_run
 
 pytestmark = pytest.mark.e2e
 
@@ -32,19 +39,19 @@ class Outside:
         self.environment["PYTHONPATH"] = f"{REPOSITORY}:{REPOSITORY / 'tests/support'}"  # where the task is
         (folder / "ca.pem").write_bytes(gateway.ca)
 
-    def start(self, *words):
+    def start(self, *words, **variables):
         command = [sys.executable, "-m", "fedcore.cli.main", *map(str, words)]
-        process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stderr=subprocess.PIPE, text=True)
+        process = subprocess.Popen(command, cwd=self.folder, env=self.environment | variables, stderr=subprocess.PIPE, text=True)
         self.started.append(process)
         return process
 
-    def site(self, name):
+    def site(self, name, state=None, **variables):
         """Start the side of an organisation that allows everything; it has to find its jobs itself."""
         hub = ["--hub", self.url, "--hub-key", self.gateway.key, "--ca-file", "ca.pem"]
         allowed = {"parameters": {"seconds": "any", "values": "any"}, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
         rule = {"name": "*", "approval": "none", "entrypoint": "drift_task:task", **allowed}
         (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
-        return self.start("site", "run", "--key", f"{name}.key", "--state-dir", name, *hub)
+        return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, **variables)
 
     def worker(self, job, site, index):
         """Start a worker of a site, without the rest of its side."""
@@ -62,8 +69,8 @@ class Outside:
 @pytest.fixture(scope="module")
 def cluster():
     """Not the session's: its release serves all namespaces."""
-    with own_cluster(2, *IMAGES.values()) as running:
-        yield running
+    with own_cluster(2, *IMAGES.values()) as started:
+        yield started
 
 
 @pytest.fixture(scope="module")
@@ -133,45 +140,74 @@ def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):
     assert {pod["metadata"]["uid"] for pod in after} == {pod["metadata"]["uid"] for pod in pods}
 
 
-def apply_large(cluster, name, megabytes, sites):
-    """Apply a job of four workers with a large model; without ``sites`` they are pods, which reach the coordinator directly."""
+def apply_large(cluster, name, megabytes, replicas, places, **more):
+    """Apply a job with a large model. The workers that are not at the hospital's ``places`` are pods, which need no gateway."""
     workers = {
-        "replicas": 4,
-        "sites": [{"name": "hospital", "indexes": "0-3"}] if sites else [],
-        "data": [{"indexes": "0-3", "resources": {"limits": {"memory": "2Gi"}}}],
+        "replicas": replicas,
+        "sites": [{"name": "hospital", "indexes": places}] if places else [],
+        "data": [{"indexes": "0-3", "resources": {"limits": {"memory": "3Gi"}}}],
     }
     task = {"parameters": {"seconds": "0", "values": str(megabytes * 250_000)}}
-    spec = {"rounds": 3, "quorum": {"percent": 100}, "evaluation": {"everyRounds": 0}, "task": task, "workers": workers}
+    spec = {"rounds": 4, "quorum": {"percent": 100}, "evaluation": {"everyRounds": 0}, "task": task, "workers": workers, **more}
     return apply_slow_job(cluster, STUDY, name, spec)
 
 
 @pytest.mark.long
 def test_large_updates_through_the_gateway(cluster, outside):
-    for sites, way in ((False, "directly"), (True, "through the gateway")):
-        job = apply_large(cluster, f"large-{way[0]}", 100, sites)
-        for index in range(4 * sites):
-            outside.worker(job, "hospital", index)
-        assert job.wait_end(seconds=900) == "Completed"
-        for one in job.status().progress.recent_rounds:
-            record_figure(f"a round with 4 times 100 MB {way}", float(one.seconds), "s")
+    for pair in range(3):
+        seconds = {}
+        for way, places in (("directly", ""), ("through the gateway", "0-3"))[:: -1 if pair % 2 else 1]:
+            job = apply_large(cluster, f"large-{way[0]}{pair}", 100, 4, places)
+            for index in range(4 if places else 0):
+                outside.worker(job, "hospital", index)
+            assert job.wait_end(seconds=900) == "Completed"
+            seconds[way] = statistics.median(float(one.seconds) for one in job.status().progress.recent_rounds)
+            record_figure(f"a round with 4 times 100 MB {way}", seconds[way], "s")
+            job.kubectl("delete", "fj", job.name, "--cascade=foreground")
+        record_figure("through the gateway against directly", seconds["through the gateway"] / seconds["directly"], "times")
 
 
-def count_uploads(job):
-    """Return how many updates the coordinator of a job is receiving."""
-    ask = "import urllib.request as r; print(r.urlopen('http://localhost:9464/metrics', timeout=5).read().decode())"
-    metrics = job.kubectl("exec", job.status().coordinator.pod_name, "--", "python", "-c", ask)
-    return float(re.search(r"^fedcore_uploads_in_flight.* (\S+)$", metrics, re.MULTILINE)[1])
+@contextmanager
+def halted_in_upload(site, audit, number):
+    """Hold the worker of a site still when it has sent a part of its 300 MB for a round, and yield its process."""
+    wait_until(f"the update of round {number}", lambda: audit.exists() and f'"round": {number},' in audit.read_text(), seconds=600)
+    (worker,) = psutil.Process(site.pid).children()
+    began = worker.io_counters().write_chars
+    wait_until("a part of it", lambda: worker.io_counters().write_chars - began > 20e6)
+    worker.suspend()
+    try:
+        assert worker.io_counters().write_chars - began < 200e6, "the fault would come too late"
+        yield worker
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            worker.resume()
 
 
 @pytest.mark.long
-def test_a_gateway_that_dies_under_uploads_costs_no_update(cluster, outside):
-    job = apply_large(cluster, "larger", 300, sites=True)
-    workers = [outside.worker(job, "hospital", index) for index in range(4)]
-    job.wait_quorum()
-    wait_until("uploads", lambda: count_uploads(job) > 1, seconds=600)
-    gateway = ("pods", f"--namespace={SYSTEM}", "--selector=app.kubernetes.io/component=gateway")
-    cluster.kubectl("delete", *gateway, "--grace-period=0", "--force")
-    assert job.wait_end(seconds=1800) == "Completed"
-    assert [worker.wait(timeout=60) for worker in workers] == [0] * 4
-    assert "coordinator_unreachable" in "".join(worker.stderr.read() for worker in workers), "it died too early or too late"
-    assert [one.accepted for one in job.status().progress.recent_rounds] == [4] * 3
+def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
+    with ExitStack() as stack:
+
+        def start_proxy(port=0):
+            return stack.enter_context(running("squid", forwarding("squid", ""), port=port, hosts=""))
+
+        proxy, audit = start_proxy(), outside.folder / "faults/audit.jsonl"
+        site = outside.site("hospital", state="faults", HTTPS_PROXY=f"http://127.0.0.1:{proxy.port}")
+        job = apply_large(cluster, "larger", 300, 2, "0", coordinator={"checkpoint": {"volumeClaimTemplate": CLAIM}})
+        with halted_in_upload(site, audit, 1) as worker:
+            worker.kill()
+        with halted_in_upload(site, audit, 2):
+            os.kill(proxy.pid, signal.SIGKILL)
+            wait_until("the end of the proxy", lambda: psutil.Process(proxy.pid).status() == psutil.STATUS_ZOMBIE)
+        start_proxy(proxy.port)
+        with halted_in_upload(site, audit, 3):
+            for pod in cluster.get("pods", f"--namespace={SYSTEM}", "--selector=app.kubernetes.io/component=gateway")["items"]:
+                kill_container(cluster, SYSTEM, pod["metadata"]["name"])
+        with halted_in_upload(site, audit, 4):
+            kill_container(cluster, STUDY, "larger-coordinator-1")
+        assert job.wait_end(seconds=600) == "Completed"
+        wait_until("what the site keeps", lambda: any(audit.parent.glob("larger-*/report.json")))
+    (report,) = audit.parent.glob("larger-*/report.json")
+    assert json.loads(report.read_text())["model"]["sha256"] == job.status().result.sha256
+    run = read_run(job, reference("worker-numpy"))
+    run.check(4)
+    assert run.resumed() == [(3, 4)]

@@ -72,15 +72,16 @@ class Proxy:
 
     port: int
     folder: Path
+    pid: int
 
 
 @contextlib.contextmanager
-def running(name: str, config: str, address: str = "127.0.0.1", **files: str) -> Iterator[Proxy]:
+def running(name: str, config: str, address: str = "127.0.0.1", port: int = 0, **files: str) -> Iterator[Proxy]:
     """Run a proxy within the block. ``files`` lie in its folder.
 
     In its configuration, ``{address}``, ``{port}`` and ``{folder}`` are filled in. ``address`` is one of this machine.
     """
-    port = free_port()
+    port = port or free_port()
     with tempfile.TemporaryDirectory(prefix="proxy-") as temporary:
         folder = Path(temporary)
         folder.chmod(0o777)  # some write their files as another user
@@ -93,7 +94,7 @@ def running(name: str, config: str, address: str = "127.0.0.1", **files: str) ->
         try:
             until(lambda: server.process.poll() is not None or _listens(address, port))
             assert server.process.poll() is None, server.log
-            yield Proxy(port, folder)
+            yield Proxy(port, folder, server.process.pid)
         finally:
             server.stop()
 
