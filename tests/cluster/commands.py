@@ -49,18 +49,22 @@ def run(
 
 
 def wait_until(what: str, ready: Callable[[], object], *, seconds: float = PATIENCE, log: Path | None = None) -> None:
-    """Ask again and again, every tenth of a second, until ``ready()`` is true.
+    """Ask again and again until ``ready()`` is true.
+
+    The pause is 0.1 s, and up to 1 s after a slow answer: kubectl in a tight loop takes a core from what is waited for.
 
     Raises
     ------
     ClusterError
         It was not within ``seconds``; the message ends with the end of ``log``, which may be gone by the time it is read.
     """
-    deadline = time.monotonic() + seconds
+    asked = time.monotonic()
+    deadline = asked + seconds
     while not ready():
         if time.monotonic() > deadline:
             raise ClusterError(f"{what}: not within {seconds:.0f} s{_end_of(log) if log else ''}")
-        time.sleep(0.1)
+        time.sleep(min(max(3 * (time.monotonic() - asked), 0.1), 1.0))
+        asked = time.monotonic()
 
 
 def _end_of(log: Path) -> str:

@@ -105,9 +105,9 @@ def volumes(machine: Machine) -> list[dict[str, object]]:
 def import_image(machine: Machine, archive: Path) -> None:
     """Give a node the images of an archive, as if it had pulled them.
 
-    They are unpacked when a pod needs them: most nodes never see a pod with torch, of which a copy takes ten seconds and 1.3 GB.
+    They are unpacked now. Left to pods that start together, that can outlast the kubelet's two minutes for a container, again and again.
     """
-    machine.run("ctr", "--namespace=k8s.io", "images", "import", "--no-unpack", archive, seconds=600)
+    machine.run("ctr", "--namespace=k8s.io", "images", "import", archive, seconds=600)
 
 
 def _start_containerd(machine: Machine, number: int, addresses: Addresses) -> None:
