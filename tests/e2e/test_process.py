@@ -4,6 +4,8 @@ import asyncio
 import gzip
 import json
 import subprocess
+import time
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -13,6 +15,7 @@ from fedcore.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.kubelet_volume import write_volume
 from support.programs import program
+from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.kubelet import kubelet
 from tests.e2e.process import site
@@ -60,7 +63,8 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
     place.cluster.kubectl("delete", "fj", "logged", f"--namespace={namespace}")
 
 
-def test_an_api_of_others_that_is_away_does_not_hold_up_the_operator(place, namespace):
+@contextmanager
+def metrics_server_away(place):
     name = "v1beta1.metrics.k8s.io"
     service = {"name": "metrics-server", "namespace": "kube-system"}
     spec = {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100, "service": service}
@@ -75,14 +79,32 @@ def test_an_api_of_others_that_is_away_does_not_hold_up_the_operator(place, name
     )
     try:
         place.cluster.kubectl("wait", "--for=condition=Available=False", f"apiservice/{name}", "--timeout=60s")
-        with place.operator("alone") as alone:
-            alone.wait_ready()
-            job = apply_job(place.cluster, namespace, "served", {})
-            job.wait("pods", lambda status: status.coordinator.started)
-            assert alone.stop() == 0, alone.log()
+        yield
     finally:
         place.cluster.kubectl("delete", "apiservice", name)
-    job.kubectl("delete", "fj", "served")
+
+
+def serve_first_job(place, namespace, name):
+    """Start an operator, and return the seconds until it has started a job that was waiting."""
+    job = apply_job(place.cluster, namespace, name, {})
+    began = time.monotonic()
+    with place.operator(name) as operator:
+        operator.wait_ready()
+        job.wait("pods", lambda status: status.coordinator.started)
+        seconds = time.monotonic() - began
+        assert operator.stop() == 0, operator.log()
+    job.kubectl("delete", "fj", name)
+    return seconds
+
+
+@pytest.mark.parametrize("pairs", [1, pytest.param(5, marks=pytest.mark.long)])
+def test_an_api_of_others_that_is_away_does_not_hold_up_the_operator(place, namespace, pairs):
+    for pair in range(pairs):
+        usual = serve_first_job(place, namespace, f"usual-{pairs}-{pair}")
+        with metrics_server_away(place):
+            later = serve_first_job(place, namespace, f"alone-{pairs}-{pair}") - usual
+        record_figure("from the operator's start to the first job's", usual, "s")
+        record_figure("the same with metrics-server's API away, later by", later, "s")
 
 
 def test_only_errors_are_logged_where_that_is_wanted(place):
