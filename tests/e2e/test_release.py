@@ -32,10 +32,10 @@ def dist(operator_image, tmp_path_factory):
 
 
 def test_the_wheel_runs_a_job(dist, tmp_path):
-    subprocess.run([sys.executable, "-m", "venv", "--system-site-packages", tmp_path / "environment"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", tmp_path / "environment"], check=True)
     (wheel,) = dist.glob("*.whl")
     program = tmp_path / "environment/bin"
-    subprocess.run([program / "python", "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", wheel], check=True)
+    subprocess.run([program / "python", "-m", "pip", "install", "--quiet", wheel], check=True)
     subprocess.run([program / "fedcore", "init", "first", "-C", tmp_path], check=True)
     subprocess.run([program / "fedcore", "run", tmp_path / "first/job.yaml"], cwd=tmp_path, check=True, timeout=300)
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import yaml
 
 from fedcore.tasks.mnist.dataset import load_mnist
 from support.proxies import FRONT, forwarding, running, signing_anew
@@ -22,8 +23,9 @@ from tests.cluster.machine import start_machine
 from tests.cluster.network import PODS, Addresses
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import image_values
+from tests.e2e.figures import record_figure
 from tests.e2e.gateway import IMAGES, STUDY, Gateway
-from tests.e2e.jobs import Job
+from tests.e2e.jobs import Job, apply_job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.torch]
 
@@ -41,6 +43,13 @@ spec:
     replicas: 3
     sites:{PLACES}
 """
+STORAGE = {"storageClassName": "local", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+DIGITS = {
+    "apiVersion": "v1",
+    "kind": "PersistentVolumeClaim",
+    "metadata": {"name": "digits"},
+    "spec": {**STORAGE, "volumeName": "node-1-1"},
+}
 
 
 def write_data(folder, name):
@@ -128,9 +137,7 @@ def site_on_a_cluster(name, folder, gateway):
         with closed(node, outside), squid(gateway, outside) as proxy:
             # This machine knows no way to pods.
             node.network("iptables", "-t", "nat", "-A", "POSTROUTING", "-s", PODS, "-d", outside, "-j", "MASQUERADE")
-            storage = {"storageClassName": "local", "volumeName": "node-1-1", "accessModes": ["ReadWriteOnce"]}
-            claim = {**storage, "resources": {"requests": {"storage": "1Gi"}}}
-            cluster.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "digits"}, "spec": claim})
+            cluster.apply(DIGITS)
             cluster.kubectl("create", "secret", "generic", "fedcore-site", f"--from-file={folder / name}.key")
             values = f"data.claimName=digits,state.storageClass=local,state.size=1Gi,env.HTTPS_PROXY=http://{outside}:{proxy.port}"
             files = f"--set-file=policy={folder / 'site.yaml'},ca={folder / 'ca.pem'}"
@@ -152,9 +159,27 @@ def insist(execute, *command):
     return said[0]
 
 
+def accuracy_of(job):
+    return next(float(one.value) for one in job.status().result.metrics if one.name == "accuracy")
+
+
+def train_with_pods(cluster):
+    """Run the same job with a pod for each site, which has that site's data."""
+    for index, name in enumerate(SITES):
+        write_data(cluster.machine("node-1").home / f"volume-1/{index}", name)
+    cluster.apply(DIGITS, namespace=STUDY)
+    mount = {"name": "digits", "mountPath": "/data", "subPathExpr": "$(FEDCORE_INDEX)"}
+    container = {"name": "worker", "env": [{"name": "FEDCORE_DATA", "value": "/data"}], "volumeMounts": [mount]}
+    pod = {"containers": [container], "volumes": [{"name": "digits", "persistentVolumeClaim": {"claimName": "digits"}}]}
+    workers = {"replicas": len(SITES), "image": reference("worker"), "template": {"spec": pod}}
+    job = apply_job(cluster, STUDY, "pods", {**yaml.safe_load(JOB)["spec"], "workers": workers})
+    assert job.wait_end(seconds=600) == "Completed"
+    return job
+
+
 def test_three_organisations_train_one_model(tmp_path):
     with ExitStack() as stack:
-        organiser = stack.enter_context(own_cluster(1, *IMAGES.values()))
+        organiser = stack.enter_context(own_cluster(1, *IMAGES.values(), "worker"))
         gateway = Gateway(organiser)
         for name in SITES:
             (tmp_path / name).mkdir()
@@ -174,7 +199,11 @@ def test_three_organisations_train_one_model(tmp_path):
         assert job.wait_end(seconds=1200) == "Completed"
         result = job.status().result
         assert result.rounds == 10
-        assert next(float(one.value) for one in result.metrics if one.name == "accuracy") > 0.9
+        assert accuracy_of(job) > 0.9
         for execute in sites:
             report = json.loads(insist(execute, "sh", "-c", "cat $FEDCORE_STATE_DIR/digits-*/report.json"))
             assert report["model"]["sha256"] == result.sha256
+        with_sites, with_pods = accuracy_of(job), accuracy_of(train_with_pods(organiser))
+        record_figure("accuracy with three sites", 100 * with_sites, "%")
+        record_figure("accuracy with three pods", 100 * with_pods, "%")
+        assert with_sites == pytest.approx(with_pods, abs=0.02), "only the versions of PyTorch differ"
