@@ -30,6 +30,7 @@ def test_round(tls):
     assert found["fsync_s"] > 0
 
 
+@pytest.mark.long
 def test_against_another_checkout():
     found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--pairs", 2)
     assert 0 < found["cpu_ratio_min"] <= found["cpu_ratio"] <= found["cpu_ratio_max"]
@@ -62,6 +63,7 @@ def test_masks_cost_few_bytes():
     assert 1.24 < found["fixed40"]["bytes_ratio"] < 1.25
 
 
+@pytest.mark.long
 def test_page_is_read_only_while_somebody_looks():
     found = bench("page", "--workers", 2, "--rounds", 2, "--repeats", 1)
     assert found["messages"] > 0
@@ -69,6 +71,7 @@ def test_page_is_read_only_while_somebody_looks():
     assert {"ratio", "ratio_min", "ratio_max", "open_ms", "closed_ms", "machine"} <= found.keys()
 
 
+@pytest.mark.long
 def test_report():
     found = bench("report", "--workers", 70, "--rounds", 3, "--repeats", 1)
     assert {"end_s", "longer_s", "few", "many"} <= found.keys()

@@ -121,6 +121,7 @@ def assert_reported(fedjob, *, status_of, claim_of):
     assert "only the last five rounds" in (fedjob.folder / "status/report.html").read_text()
 
 
+@pytest.mark.long
 def test_scaled_suspended_and_killed_no_update_is_lost(operator, local_cluster, namespace, numpy_worker_image):
     patient = {"quorum": {"percent": 50}, "failurePolicy": {"restartBackoffSeconds": 1}}
     spec = {**ON_A_VOLUME, **patient, "workers": {"replicas": 4}, "rounds": 100}
@@ -156,6 +157,7 @@ def test_scaled_suspended_and_killed_no_update_is_lost(operator, local_cluster, 
     assert [one["workers"] for one in run.of("spec_changed")][:2] == [8, 3]
 
 
+@pytest.mark.long
 def test_evictions_keep_the_budget_and_a_drain_at_100_percent_gets_through(operator, local_cluster, namespace):
     with recorded(local_cluster, namespace) as history:
         job = apply_slow_job(local_cluster, namespace, "drained", {**EXACT, "workers": {"replicas": 6}, "rounds": 10_000})

@@ -102,6 +102,7 @@ def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients,
 
 
 @pytest.mark.torch
+@pytest.mark.long
 def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients):
     chosen = {"spec.task.entrypoint": "fedcore.tasks.mnist:task", "spec.task.parameters.images": 60, "spec.quorum.workersPerRound": 3}
     fields = [part for name, value in chosen.items() for part in ("--set", f"{name}={value}")]
