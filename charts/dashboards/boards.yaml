@@ -411,7 +411,9 @@ boards:
               decimals: 2
               mappings: [{type: value, options: {"-1": {text: "off"}}}]
             queries:
-              "": max(fedcore_privacy_spent_epsilon{<job>}) or max(fedcore_declared_workers{<job>}) * 0 - 1
+              "": >-
+                max(last_over_time(fedcore_privacy_spent_epsilon{<job>}[$__range]))
+                or max(last_over_time(fedcore_declared_workers{<job>}[$__range])) * 0 - 1
           - title: Quorum
             style: lines
             width: 7
