@@ -412,7 +412,7 @@ boards:
               mappings: [{type: value, options: {"-1": {text: "off"}}}]
             queries:
               "": >-
-                max(last_over_time(fedcore_privacy_spent_epsilon{<job>}[$__range]))
+                max(last_over_time(fedcore_privacy_spent_epsilon{<job>}[$__range]) <newest>)
                 or max(last_over_time(fedcore_declared_workers{<job>}[$__range])) * 0 - 1
           - title: Quorum
             style: lines
