@@ -76,7 +76,7 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             {"workers": two | {"template": {"spec": {"initContainers": [fetch]}}, "maxRestartsPerWorker": 1}, "failurePolicy": SOON},
         ),
         apply_job(cluster, namespace, "absent", {"task": {"entrypoint": "no_such_module:task"}, "workers": two}),
-        apply_job(cluster, namespace, "typo", {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 20}),
+        apply_job(cluster, namespace, "typo", {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0}),
         apply_job(cluster, namespace, "stuck", {"workers": two | {"image": NOWHERE}, "startupDeadlineSeconds": 0}),
         apply_job(
             cluster, namespace, "homeless", {"workers": two, "coordinator": {"template": {"spec": {"nodeSelector": {"no": "such-node"}}}}}
@@ -94,6 +94,9 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
         watchers[name] = fedjob.start("watch", name, "--timeout=10m")
     by_name["lost"].wait_quorum()
     by_name["lost"].delete_pod("worker-1-1")
+    # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the cause.
+    wait_until("a failed pull", lambda: "worker-0 and worker-1 wait: the image cannot be pulled" in fedjob("why", "typo"))
+    by_name["typo"].patch({"startupDeadlineSeconds": 1})
     yield by_name
     for process in watchers.values():
         with process:
