@@ -22,7 +22,7 @@ with cluster.namespace(level="privileged") as namespace:
     for node in cluster.nodes:
         spec = {"nodeName": node, "containers": [{"name": "sandbox", "image": SANDBOX_IMAGE}]}
         cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": node}, "spec": spec}, namespace=namespace)
-    cluster.kubectl("wait", "--for=condition=Ready", "pods", "--all", f"--namespace={namespace}")
+    cluster.kubectl("wait", "--for=condition=Ready", "pods", "--all", "--timeout=170s", f"--namespace={namespace}")
     print(cluster.slot.number, flush=True)
     sys.stdin.read()
 cluster.stop()

@@ -14,6 +14,8 @@ from tests.cluster.places import REPOSITORY
 
 SLOW_ROUNDS = 60
 """Of 0.4 s each at least."""
+ENDLESS_ROUNDS = 10_000
+"""More than any test waits for."""
 _ASK = "import urllib.request as r; print(r.urlopen('http://localhost:9464/progress', timeout=5).read().decode())"
 
 
@@ -44,6 +46,10 @@ class Job:
     def patch(self, spec: Manifest) -> None:
         """Change fields of the job."""
         self.kubectl("patch", "fj", self.name, "--type=merge", f"--patch={json.dumps({'spec': spec})}")
+
+    def release(self) -> None:
+        """Let the jobs of its namespace go on that were applied with ``hold``."""
+        self.kubectl("patch", "configmap", "task", "--type=merge", '--patch={"data": {"released": ""}}')
 
     def pods(self) -> list[Manifest]:
         """The job's pods."""
@@ -119,6 +125,11 @@ class Job:
         status = self.wait("end", ended, seconds=seconds)
         return next(one.reason for one in status.conditions if one.type in {"Complete", "Failed"} and one.status == "True")
 
+    def wait_event(self, reason: str) -> str:
+        """Return the note of an event, which is posted a moment after the status."""
+        wait_until(f"event {reason} of {self.name}", lambda: reason in self.events())
+        return self.events()[reason]
+
     def events(self) -> dict[str, str]:
         """Note of the last event of each reason."""
         items = self.get("events.v1.events.k8s.io")["items"]
@@ -127,13 +138,21 @@ class Job:
 
 
 def apply_slow_job(
-    cluster: Kubernetes, namespace: str, name: str, spec: Manifest, *, pod: Manifest | None = None, command: list[str] | None = None
+    cluster: Kubernetes,
+    namespace: str,
+    name: str,
+    spec: Manifest,
+    *,
+    pod: Manifest | None = None,
+    command: list[str] | None = None,
+    hold: int = 0,
 ) -> Job:
     """Apply a job whose rounds last as long on any machine, so that faults find it running. Its task comes by the pod template.
 
-    ``pod`` is laid over the template's spec; ``command`` is what the workers run instead of their own.
+    ``pod`` is laid over the template's spec; ``command`` is what the workers run instead of their own. With ``hold``, that
+    round does not end before `Job.release`.
     """
-    names = ("canary_task", "drift_task", "doomed_task", "personal_task", "uneven_task")
+    names = ("canary_task", "drift_task", "doomed_task", "held_task", "personal_task", "uneven_task")
     sources = {f"{name}.py": (REPOSITORY / f"tests/support/{name}.py").read_text("utf-8") for name in names}
     cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "task"}, "data": sources}, namespace=namespace)
     container = {
@@ -145,6 +164,8 @@ def apply_slow_job(
     }
     template = {"spec": {"containers": [container], "volumes": [{"name": "task", "configMap": {"name": "task"}}], **(pod or {})}}
     task = {"entrypoint": "drift_task:task", "parameters": {"seconds": "0.4", "values": "100"}, **spec.get("task", {})}
+    if hold:
+        task = {"entrypoint": "held_task:Held", "parameters": {**task["parameters"], "held": task["entrypoint"], "heldFrom": str(hold)}}
     workers = {"replicas": 3, **spec.get("workers", {}), "template": template}
     return apply_job(cluster, namespace, name, {"rounds": SLOW_ROUNDS, **spec, "task": task, "workers": workers})
 

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from support.canary_task import CANARY, FAILURES
+from tests.cluster.commands import wait_until
 from tests.e2e.jobs import apply_slow_job
 
 pytestmark = pytest.mark.e2e
@@ -20,6 +21,7 @@ def test_the_text_of_an_error_is_in_the_log_of_its_pod_only(operator, cluster, n
     }
     job = apply_slow_job(cluster, namespace, "canary", spec)
     assert job.wait_end() == "Completed", operator.log()
+    wait_until("the start of all pods", lambda: all(pod["status"]["phase"] != "Pending" for pod in job.pods()))
     objects = [job.get(kind) for kind in ("fj", "pods", "events", "configmaps", "secrets", "leases")]
     # The task's source has no such text, see there.
     assert CANARY not in json.dumps(objects)

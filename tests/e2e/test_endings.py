@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
-from tests.e2e.jobs import apply_job, apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, apply_job, apply_slow_job
 
 pytestmark = pytest.mark.e2e
 
@@ -24,6 +24,7 @@ ONCE = '[ "$FEDCORE_ATTEMPT" = 1 ] && exec fedcore worker; exec sleep 600'
 GOOD_ROUNDS = 30
 """Of 0.4 s each: longer than it takes for a status to be written for mere progress."""
 NOWHERE = "localhost/nowhere/nothing:typo"
+NOT_PULLED = "worker-0 and worker-1 wait: the image cannot be pulled"
 SOON = {"restartBackoffSeconds": 1}
 
 
@@ -57,11 +58,11 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             cluster,
             namespace,
             "lost",
-            {"workers": two, "quorum": {"percent": 100, "lossGracePeriodSeconds": 5}},
+            {"workers": two, "rounds": ENDLESS_ROUNDS, "quorum": {"percent": 100, "lossGracePeriodSeconds": 5}},
             command=["sh", "-c", ONCE],
         ),
         apply_slow_job(cluster, namespace, "good", {"workers": two, "rounds": GOOD_ROUNDS}, pod={"initContainers": [proxy]}),
-        apply_slow_job(cluster, namespace, "late", {"workers": two, "activeDeadlineSeconds": 15}),
+        apply_slow_job(cluster, namespace, "late", {"workers": two, "rounds": ENDLESS_ROUNDS, "activeDeadlineSeconds": 15}),
         apply_job(cluster, namespace, "spent", {"workers": two | {"template": FAILS, "maxRestartsPerWorker": 1}, "failurePolicy": SOON}),
         apply_job(
             cluster,
@@ -95,7 +96,7 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
     by_name["lost"].wait_quorum()
     by_name["lost"].delete_pod("worker-1-1")
     # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the cause.
-    wait_until("a failed pull", lambda: "worker-0 and worker-1 wait: the image cannot be pulled" in fedjob("why", "typo"))
+    wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "typo"))
     by_name["typo"].patch({"startupDeadlineSeconds": 1})
     yield by_name
     for process in watchers.values():
@@ -132,7 +133,7 @@ def test_a_job_fails_and_says_why(jobs, operator, fedjob, namespace, name, reaso
     status, condition_reason, said = job.condition("Failed")
     assert (status, condition_reason) == ("True", reason)
     assert message in said
-    assert message in note_of(job, reason)
+    assert message in job.wait_event(reason)
     assert job.status().phase == "Failed"
     told = fedjob("why", name)
     assert told.startswith(f"Job {name} failed ")
@@ -157,25 +158,20 @@ def test_a_job_is_not_accepted_and_says_why(jobs, operator, fedjob, name, reason
     status, condition_reason, said = job.condition("Accepted")
     assert (status, condition_reason) == ("False", reason), operator.log()
     assert message in said
-    assert message in note_of(job, "NotAccepted")
+    assert message in job.wait_event("NotAccepted")
     told = fedjob("why", name)
     assert told.startswith(f"Job {name} is not accepted: ")
     for word in (f"({reason})", message, *words):
         assert word in told, told
 
 
-def note_of(job, reason):
-    """Return what an event says; it is posted a moment after the status."""
-    wait_until(f"event {reason} of {job.name}", lambda: reason in job.events())
-    return job.events()[reason]
-
-
 def test_what_a_job_waits_for_is_said(jobs, fedjob):
     jobs["stuck"].wait("image trouble", lambda _: "2 workers are pending (worker-0: " in jobs["stuck"].condition("QuorumMet")[2])
+    wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "stuck"))
     told = fedjob("why", "stuck")
     for words in (
         "Job stuck is starting",
-        "worker-0 and worker-1 wait: the image cannot be pulled",
+        NOT_PULLED,
         NOWHERE,
         "without a time limit",
         "Correct workers.image",

@@ -22,16 +22,18 @@ LOSSES = 5
 
 
 def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namespace):
-    def doomed(name, fates, spec):
+    def doomed(name, fates, spec, hold=0):
         task = {"entrypoint": "doomed_task:task", "parameters": {"seconds": "0.4", "values": "100", "fates": fates}}
         patient = {"failurePolicy": {"restartBackoffSeconds": 1}, "quorum": {"percent": 50}}
-        return apply_slow_job(cluster, namespace, name, {"task": task, **patient, **spec})
+        return apply_slow_job(cluster, namespace, name, {"task": task, **patient, **spec}, hold=hold)
 
     with recorded(cluster, namespace) as history:
-        job = doomed("ends", "1:3:oom,2:3:1", {"workers": {"replicas": 4}, "rounds": 40})
+        job = doomed("ends", "1:3:oom,2:3:1", {"workers": {"replicas": 4}, "rounds": 10}, hold=3)
         fatal = doomed("fatal", "1:3:2", {"workers": {"replicas": 2}, "quorum": {"percent": 100}})
         job.wait_quorum()
         job.delete_pod("worker-0-1")
+        job.wait("all replaced", lambda status: (status.workers.ready, status.workers.restarts, status.workers.disruptions) == (4, 2, 1))
+        job.release()
         assert fatal.wait_end() == "NonRetryableExit", operator.log()
         assert job.wait_end() == "Completed", operator.log()
     history.check("ends")

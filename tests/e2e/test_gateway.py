@@ -20,7 +20,7 @@ from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import IMAGES, STUDY, SYSTEM, Gateway
-from tests.e2e.jobs import SLOW_ROUNDS, apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
 
@@ -83,7 +83,7 @@ def outside(cluster, tmp_path_factory):
     made.stop()
 
 
-def apply_study(cluster, name, rounds=SLOW_ROUNDS, **quorum):
+def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, **quorum):
     """Apply a job with a worker for each site, and one of its own."""
     sites = [{"name": site, "indexes": str(index)} for index, site in enumerate(SITES)]
     spec = {"rounds": rounds, "quorum": quorum, "workers": {"replicas": 3, "sites": sites}}

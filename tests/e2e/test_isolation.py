@@ -9,7 +9,7 @@ from fedcore.wire.protocol import FaultCode
 from fedcore_operator.api.names import OPERATOR_LABELS
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
-from tests.e2e.jobs import apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, apply_slow_job
 from tests.e2e.pods import Pod, ended, wait_ready
 
 pytestmark = pytest.mark.e2e
@@ -91,7 +91,7 @@ def guarded(cluster, namespace):
 
 
 def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(operator, cluster, guarded, numpy_worker_image):
-    values = {"task": {"parameters": {"seconds": "0.4", "values": str(MODEL_BYTES // 4)}}, "rounds": 400}
+    values = {"task": {"parameters": {"seconds": "0.4", "values": str(MODEL_BYTES // 4)}}, "rounds": ENDLESS_ROUNDS}
     job = apply_slow_job(cluster, guarded, "closed", values)
     listener = Pod("listener", numpy_worker_image, ["python", "-c", LISTEN], labels={"app": "listener"})
     cluster.apply(listener.manifest(), namespace=guarded)
@@ -148,7 +148,7 @@ def _log(cluster, name, namespace):
 
 
 def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
-    job = apply_slow_job(cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 40})
+    job = apply_slow_job(cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 5}, hold=2)
     job.wait_quorum()
     name = f"keys-{job.get('fj', 'keys')['metadata']['uid'][:8]}-join-0-1"
     before = job.get("secret", name)
@@ -163,6 +163,8 @@ def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
 
     wait_until("the Secret", is_back)
     assert job.get("secret", name)["data"] == before["data"]
+    job.wait("the third worker", lambda status: status.workers.ready == 3)
+    job.release()
     assert job.wait_end() == "Completed", operator.log()
     status = job.status()
     assert (status.workers.disruptions, status.restarts) == (0, 0)

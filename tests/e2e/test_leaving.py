@@ -63,12 +63,13 @@ def test_a_namespace_goes_with_its_running_job_and_no_error_is_left(operator, cl
 
 
 def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, cluster, namespace):
-    ends = apply_slow_job(cluster, namespace, "ends", {"rounds": 20, "workers": {"replicas": 2}})
+    ends = apply_slow_job(cluster, namespace, "ends", {"rounds": 3, "workers": {"replicas": 2}}, hold=2)
     goes = apply_slow_job(cluster, namespace, "goes", {"workers": {"replicas": 2}})
     ends.wait_quorum()
     goes.wait_quorum()
     operator.scale(0)
     try:
+        ends.release()
         uid = goes.get("fj", "goes")["metadata"]["uid"]
         began = time.time()
         goes.kubectl("delete", "fj", "goes", "--wait=true", "--timeout=30s")
@@ -86,7 +87,7 @@ def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, c
     result = ends.status().result
     assert (result.reason, result.rounds, result.sha256) == ("Completed", said["rounds"], said["sha256"])
     assert (ends.status().restarts, ends.status().coordinator.attempt) == (0, 1)
-    assert "Completed" in ends.events()
+    ends.wait_event("Completed")
     assert comes.wait_end() == "Completed", operator.log()
     with pytest.raises(ClusterError, match="NotFound"):
         goes.get("fj", "goes")

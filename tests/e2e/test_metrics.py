@@ -140,9 +140,10 @@ class Seen:
 def seen(local_cluster, operator, scraped):
     with local_cluster.namespace() as namespace:
         start = time.time()
-        job = apply_slow_job(local_cluster, namespace, "faulty", FAULTY)
+        job = apply_slow_job(local_cluster, namespace, "faulty", FAULTY, hold=3)
         brief = apply_job(local_cluster, namespace, "brief", BRIEF)
         job.wait_asked(3)
+        job.wait("all four", lambda status: status.workers.ready == 4)
         kill_container(local_cluster, namespace, "faulty-worker-1-1")
         inside = ("exec", f"--namespace={namespace}", "faulty-worker-2-1", "--", "python", "-c")
         assert local_cluster.kubectl(*inside, STRANGE).strip() == "401"
@@ -151,11 +152,14 @@ def seen(local_cluster, operator, scraped):
         job.wait("a worker given up", lambda status: any(one.gave_up for one in status.worker_indexes))
         key = job.get("secret", f"faulty-{job.get('fj', 'faulty')['metadata']['uid'][:8]}-key")["data"]["token.key"]
         token = make_token(base64.b64decode(key).decode(), 1, 3)
+        job.release()
         assert local_cluster.kubectl(*inside, LATE, token).strip() == "stale"
         assert brief.wait_end() == "Completed", operator.log()
         assert job.wait_end() == "Completed", operator.log()
         ended = f'sum(fedcore_operator_job_finished{{namespace="{namespace}", reason="Completed"}})'
         scraped.wait_for("both ends", lambda server: server.value(ended) == 2)
+        for one in (job, brief):
+            one.wait_event("Completed")
         events = sum(one["regarding"]["kind"] == "FederatedJob" for one in job.get("events.v1.events.k8s.io")["items"])
         scraped.wait_for("all events", lambda server: server.value("sum(fedcore_operator_events_total)") >= events)
         yield Seen(scraped, namespace, job.status(), brief.status(), events, start, time.time())

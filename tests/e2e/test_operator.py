@@ -16,7 +16,8 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
     assert line[6] == "0", "no restarts"
     status = job.status()
     assert (status.result.reason, status.result.rounds, len(status.result.sha256)) == ("Completed", 10, 64)
-    assert {"Started", "Completed"} <= set(job.events())
+    job.wait_event("Completed")
+    assert "Started" in job.events()
     marks = job.get("fj", "mnist")["metadata"]
     assert "finalizers" not in marks
     assert not [name for name in marks.get("annotations", {}) if "kopf" in name]
@@ -37,9 +38,11 @@ def test_a_template_with_a_typo_is_not_accepted_and_can_be_repaired(operator, cl
 
 
 def test_without_a_volume_an_evicted_coordinator_begins_again_and_says_so(operator, cluster, namespace):
-    job = apply_slow_job(cluster, namespace, "slow", {"rounds": 20})
+    job = apply_slow_job(cluster, namespace, "slow", {"rounds": 5}, hold=2)
     job.wait_quorum()
     job.evict("coordinator-1")
+    job.wait("the next coordinator", lambda status: status.coordinator.attempt == 2)
+    job.release()
     assert job.wait_end() == "Completed", operator.log()
     coordinator = job.status().coordinator
     assert (coordinator.attempt, coordinator.disruptions, coordinator.restarts) == (2, 1, 0)

@@ -252,7 +252,7 @@ def test_a_user_who_may_only_create_jobs_gets_no_further(place, namespace):
     with place.operator("bound", templates="placement") as operator:
         operator.wait_ready()
         place.cluster.kubectl("create", *author, stdin=json.dumps(manifest))
-        job.wait("verdict", lambda _: job.condition("Accepted"))
+        job.wait("verdict", lambda _: job.condition("Accepted")[0])
         state, reason, message = job.condition("Accepted")
         assert (state, reason) == ("False", "JobForbidden")
         for name in ("privileged", "hostPath", "serviceAccountName: admin", "their-secret", "claimName: their-claim"):
