@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import fcntl
 import os
+import time
+from threading import Event
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+_LOOK_SECONDS = 0.05
 
-def lock_file(path: Path) -> int | None:
-    """Lock a file, which is created if it is missing. Return the descriptor that holds the lock; None if another process has it."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(descriptor)
-        return None
-    return descriptor
+
+def lock_file(path: Path, seconds: float = 0.0, stopping: Event | None = None) -> int | None:
+    """Lock a file, which is created if it is missing, and return the descriptor that holds the lock.
+
+    Return None if another process still has it after ``seconds``, or when ``stopping`` is set.
+    """
+    deadline, stopping = time.monotonic() + seconds, stopping or Event()
+    while True:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.close(descriptor)
+        else:
+            return descriptor
+        if time.monotonic() >= deadline or stopping.wait(_LOOK_SECONDS):
+            return None

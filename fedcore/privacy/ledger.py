@@ -7,7 +7,6 @@ cannot both take the rest of a budget.
 from __future__ import annotations
 
 import os
-import time
 from contextlib import contextmanager
 from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
 from typing import TYPE_CHECKING
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
 
 _LOCK_SECONDS = 300.0
 """Longest wait for other workers. Each holds the lock while it computes an epsilon, which takes up to a few seconds."""
-_LOOK_SECONDS = 0.05
 
 
 class Booking(GaussianSteps):
@@ -67,12 +65,10 @@ def open_ledger(path: Path) -> Iterator[Ledger]:
     AccountingError
         It cannot be read or written, is damaged, or stays locked.
     """
-    deadline = time.monotonic() + _LOCK_SECONDS
     with _naming(path):
-        while (descriptor := lock_file(path)) is None:
-            if time.monotonic() >= deadline:
-                raise AccountingError(f"another process has locked the privacy ledger {path} for {_LOCK_SECONDS:.0f} s; end it")
-            time.sleep(_LOOK_SECONDS)
+        descriptor = lock_file(path, _LOCK_SECONDS)
+        if descriptor is None:
+            raise AccountingError(f"another process has locked the privacy ledger {path} for {_LOCK_SECONDS:.0f} s; end it")
         with os.fdopen(descriptor, "r+b") as file:
             sync_directory(path.parent)
             yield Ledger(path, file)

@@ -10,7 +10,6 @@ import csv
 import json
 import os
 import shutil
-import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -278,7 +277,6 @@ def check_same_job(job: FederatedJob, path: Path) -> None:
 
 _PRIVATE = ".local"
 _PREDECESSOR_SECONDS = 3.0
-_LOOK_SECONDS = 0.02
 
 
 class RunDirectoryError(Exception):
@@ -360,16 +358,10 @@ def _wait_for_predecessor(path: Path) -> None:
     """Wait for the coordinator of a killed runner to end. One that does not end belongs to another run."""
     if not (path / EVENTS).exists():
         return
-    deadline = time.monotonic() + _PREDECESSOR_SECONDS
-    while True:
-        try:
-            os.close(lock_run_dir(path))
-        except RunDirectoryLockedError:
-            if time.monotonic() >= deadline:
-                raise RunDirectoryError(f"{path} is locked: a coordinator is using it") from None
-            time.sleep(_LOOK_SECONDS)
-        else:
-            return
+    descriptor = lock_file(path / COORDINATOR_LOCK, _PREDECESSOR_SECONDS)
+    if descriptor is None:
+        raise RunDirectoryError(f"{path} is locked: a coordinator is using it")
+    os.close(descriptor)
 
 
 def _attempts(path: Path) -> dict[str, int]:

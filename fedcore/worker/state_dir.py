@@ -6,7 +6,6 @@ a cluster even on the same volume, and two must never write to it.
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
 from fedcore.file_lock import lock_file
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 
 _LOCK_SECONDS = 60.0
 """Longest wait for an earlier process. It was replaced when this one registered, and ends when its task returns."""
-_LOOK_SECONDS = 0.1
 
 
 def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
@@ -39,16 +37,14 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
         log_event("state_not_kept", message="without --state-dir, what the task keeps in state_dir is lost when this process ends")
         return temporary_state_dir()
     path = options.state_dir.absolute() / options.display_name
-    deadline = time.monotonic() + _LOCK_SECONDS
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.chmod(0o700)
-        while lock_file(path.with_name(f".{path.name}.lock")) is None:
-            if stopping.wait(_LOOK_SECONDS):
+        if lock_file(path.with_name(f".{path.name}.lock"), _LOCK_SECONDS, stopping) is None:
+            if stopping.is_set():
                 raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
-            if time.monotonic() >= deadline:
-                message = f"--state-dir: another process uses {path}; end it, or choose another directory"
-                raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
+            message = f"--state-dir: another process uses {path}; end it, or choose another directory"
+            raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
     except OSError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")) from error
     return path
