@@ -1192,6 +1192,8 @@ spec:
         x-kubernetes-validations:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+        - message: spec.seed is immutable once the job has started
+          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.seed) == has(oldSelf.spec.seed) && (!has(self.spec.seed) || self.spec.seed == oldSelf.spec.seed))'
         - message: spec.task is immutable once the job has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.task) == has(oldSelf.spec.task) && (!has(self.spec.task) || self.spec.task == oldSelf.spec.task))'
         - message: spec.workload is immutable once the job has started
@@ -1202,6 +1204,8 @@ spec:
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.transport) == has(oldSelf.spec.transport) && (!has(self.spec.transport) || self.spec.transport == oldSelf.spec.transport))'
         - message: spec.simulation is immutable once the job has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
+        - message: spec.privacy is immutable once the job has started
+          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
         - message: spec.coordinator is immutable once the job has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.coordinator) == has(oldSelf.spec.coordinator) && (!has(self.spec.coordinator) || self.spec.coordinator == oldSelf.spec.coordinator))'
         - message: spec.workers.image is immutable once the job has started
@@ -1214,8 +1218,6 @@ spec:
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.security) == has(oldSelf.spec.security) && (!has(self.spec.security) || self.spec.security == oldSelf.spec.security))'
-        - message: spec.privacy is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
         - message: workers.replicas is immutable once a job with simulated clients has started
           rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted

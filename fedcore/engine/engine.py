@@ -64,6 +64,7 @@ from fedcore.events import (
     WorkerRegistered,
 )
 from fedcore.secure_aggregation.cohort import SumCohort, SumContext
+from fedcore.spec.models import DEFINING_PARTS
 from fedcore.text import first_names
 from fedcore.wire.protocol import (
     BUDGET_SPENT,
@@ -1425,7 +1426,7 @@ class Engine:
     def _change_spec(self, spec: Spec, now: float) -> None:
         """Apply the fields that may change while the job runs. Fields that define its result stay the same."""
         old, before = self.spec, self.size
-        fixed = ("seed", "task", "workload", "aggregation", "transport", "simulation", "coordinator", "security", "privacy")
+        fixed = (*DEFINING_PARTS, "coordinator", "security")
         kept = {name: getattr(old, name) for name in (*fixed, *(("workers",) if old.simulation else ()))}  # their clients are dealt
         if old.masking is not None:  # members demand that most of the declared workers open a sum
             kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})

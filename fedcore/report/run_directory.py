@@ -21,6 +21,7 @@ from fedcore.events import RunFinished, WorkerRegistered, format_time, parse_eve
 from fedcore.file_lock import lock_file
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
+from fedcore.spec.models import DEFINING_PARTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -227,10 +228,6 @@ def rebuild_tables(run_dir: Path) -> None:
     TableFiles(run_dir, read_events(run_dir / EVENTS)).close()
 
 
-_FIXED = ("seed", "task", "workload", "aggregation", "transport", "simulation", "privacy")
-"""Parts of the spec that must not change when a run is resumed."""
-
-
 class RunMismatchError(Exception):
     """The directory contains a run that this job cannot resume."""
 
@@ -265,7 +262,9 @@ def check_same_job(job: FederatedJob, path: Path) -> None:
         raise RunMismatchError(
             f'{path} contains an unfinished run of "{before.metadata.name}", not of "{job.metadata.name}"; choose another directory'
         )
-    changed = [f"spec.{part}" for part in _FIXED if getattr(before.spec, part) != getattr(job.spec, part)]
+    changed = [f"spec.{part}" for part in DEFINING_PARTS if getattr(before.spec, part) != getattr(job.spec, part)]
+    if job.spec.masking != before.spec.masking:
+        changed.append("spec.security.secureAggregation")
     if job.spec.rounds < before.spec.rounds:
         changed.append(f"spec.rounds (can only be increased, from {before.spec.rounds})")
     if changed:

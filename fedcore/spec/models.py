@@ -588,23 +588,20 @@ class Privacy(Model):
 
 # Rules for changes of a job
 
+DEFINING_PARTS = ("seed", "task", "workload", "aggregation", "transport", "simulation", "privacy")
+"""Parts of the spec that define the result of a run. They change neither while it runs nor when it is resumed."""
 _NOT_STARTED = "!has(oldSelf.status) || !has(oldSelf.status.startTime)"
 """A job that has not started may still be corrected."""
 _NOT_ACCEPTED = "has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == 'Accepted' && one.status == 'False')"
 """An entry that made a running job invalid may be removed again."""
 _IMMUTABLE = (
-    "spec.task",
-    "spec.workload",
-    "spec.aggregation",
-    "spec.transport",
-    "spec.simulation",
+    *(f"spec.{part}" for part in DEFINING_PARTS),
     "spec.coordinator",
     "spec.workers.image",
     "spec.workers.template",
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
     "spec.security",
-    "spec.privacy",
 )
 
 

@@ -118,7 +118,9 @@ def _find_ledger(options: WorkerOptions) -> Path:
     if options.privacy_ledger is not None:
         return options.privacy_ledger
     if options.state_dir is None:
-        raise AccountingError("a restart would forget the privacy budget that is spent; use --privacy-ledger or --state-dir")
+        raise AccountingError(
+            "a restart would forget the privacy budget that is spent; use --state-dir, or --privacy-ledger with --epsilon-ceiling"
+        )
     return options.state_dir / f"{options.display_name}.ledger"
 
 

@@ -119,6 +119,7 @@ def test_names_that_pods_could_not_have_are_refused(fresh, name):
 
 
 FROZEN = [
+    ("seed", 7),
     ("task.parameters", {"a": "b"}),
     ("task.entrypoint", "other:make"),
     ("workload.policy", "fixed"),
