@@ -42,6 +42,7 @@ nav:
       - Several organisations: sites.md
       - Privacy: privacy.md
       - Differential privacy: differential-privacy.md
+      - Odd workers: odd-workers.md
       - Statistics of all tables: statistics.md
       - The live page: live-page.md
       - Reports: reports.md

@@ -289,6 +289,18 @@ class QuorumRegained(Event):
     lost_s: float
 
 
+class UpdateCompared(Event):
+    """An accepted update was compared with the others of its round (``aggregation.compareUpdates``)."""
+
+    event: Literal["update_compared"] = "update_compared"
+    round: int
+    worker: str
+    norm: float | None = None
+    """L2 norm of its difference to the base, over all trained tensors."""
+    cosine: float | None = None
+    """Cosine similarity of that difference and the mean of the others, from -1 to 1. Null if one of the two is zero."""
+
+
 class RoundClosed(Event):
     """A round has ended. It is written when the new version is durable."""
 
@@ -396,6 +408,7 @@ LogEvent: TypeAlias = (
     | RoundDeadlineMissed
     | QuorumLost
     | QuorumRegained
+    | UpdateCompared
     | RoundClosed
     | VersionEvaluated
     | CheckpointWritten

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace
+from fedcore.aggregation.differences import Comparison, compare_updates
 from fedcore.aggregation.model_file import has_dtype, write_widened
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.file_fingerprint import hash_file
@@ -51,6 +52,8 @@ class WrittenVersion:
     """Part of the above that was spent waiting for the disk."""
     sha256: str = ""
     """Of the file, if updates are masked."""
+    compared: Sequence[Comparison] = ()
+    """Its updates, with ``aggregation.compareUpdates``."""
 
 
 class Aggregator:
@@ -85,6 +88,7 @@ class Aggregator:
         self._simulated = simulated
         self._algorithm = ALGORITHMS[spec.algorithm]
         self._parameters = spec.parameters
+        self._compares = spec.compare_updates
         self._versions = versions
         self._release = release
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
@@ -94,7 +98,7 @@ class Aggregator:
         self._held = held
         self._stored: StoredVersion | None = None
         self._waiting: list[tuple[Upload, UpdateFile]] = []
-        self._kept: list[Upload] = []
+        self._kept: list[tuple[Upload, UpdateFile]] = []
         self._merging: asyncio.Task[None] | None = None
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
@@ -169,9 +173,9 @@ class Aggregator:
             batch, self._waiting = self._waiting, []
             assert self._aggregation is not None
             await loop.run_in_executor(self._thread, self._aggregation.add, *(update for _, update in batch))
-            for upload, _ in batch:
-                if self._algorithm.keeps_updates:
-                    self._kept.append(upload)
+            for upload, update in batch:
+                if self._algorithm.keeps_updates or self._compares:
+                    self._kept.append((upload, update))
                 else:
                     self._release(upload)
 
@@ -215,7 +219,7 @@ class Aggregator:
             await self._merging
         updates = [update for _, update in last]
         written = await asyncio.get_running_loop().run_in_executor(self._thread, self._write, version, state, updates, sync, masked)
-        for upload in (*self._kept, *(upload for upload, _ in last)):
+        for upload, _ in (*self._kept, *last):
             self._release(upload)
         self._kept.clear()
         self.begin(written.stored)
@@ -267,6 +271,8 @@ class Aggregator:
         aggregation = self._aggregation
         waited = self._versions.waited_s
         began = summed = time.monotonic()
+        assert self.base is not None
+        compared = compare_updates(self.base, [*(update for _, update in self._kept), *last]) if self._compares else []
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed
@@ -276,7 +282,7 @@ class Aggregator:
 
         stored = self._versions.create(version, write_body, state, [sync])
         seconds = summed - began, time.monotonic() - summed, self._versions.waited_s - waited
-        return WrittenVersion(stored, *seconds, self._hash(stored.path))
+        return WrittenVersion(stored, *seconds, self._hash(stored.path), compared)
 
 
 def _open(path: Path) -> ReadAt:

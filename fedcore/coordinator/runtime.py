@@ -16,7 +16,7 @@ from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.storage.spool import PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
 from fedcore.engine.reasons import EXIT_CODE, EndReason, Phase, Result
-from fedcore.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateReceived
+from fedcore.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateCompared, UpdateReceived
 from fedcore.log import log_failure
 from fedcore.progress import Progress
 from fedcore.secure_aggregation.errors import CannotOpenError
@@ -254,6 +254,9 @@ class Runtime:
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
         self.uploads.drop_older(stored.version + 1)
+        if self.engine.end is None:
+            for worker, norm, cosine in written.compared:
+                self._record(UpdateCompared(round=stored.version, worker=worker, norm=norm, cosine=cosine))
         seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
         self.handle(msg.VersionWritten(stored.version, stored.base, stored.size_bytes, *seconds, written.sha256))
 

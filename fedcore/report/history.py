@@ -20,6 +20,7 @@ from fedcore.events import (
     RunStarted,
     SpecChanged,
     TaskSent,
+    UpdateCompared,
     UpdateDeclined,
     UpdateReceived,
     VersionEvaluated,
@@ -60,6 +61,7 @@ class WorkerRound:
     late: bool = False
     pending: bool = False
     """Whether the round is still open, so that the update may still arrive."""
+    compared: UpdateCompared | None = None
 
     @property
     def missing(self) -> bool:
@@ -221,6 +223,8 @@ class RunHistoryBuilder:
                 self._entry(event).epochs = event.epochs
             case UpdateReceived():
                 self._receive_update(event)
+            case UpdateCompared():
+                self._entry(event).compared = event
             case VersionEvaluated():
                 self._measured[event.version] = dict(event.metrics)
             case RoundClosed() if self._started_at is not None:
@@ -255,7 +259,7 @@ class RunHistoryBuilder:
         for entries in self._entries.values():  # a reopened round collects its updates again
             entries.pop(event.round, None)
 
-    def _entry(self, event: TaskSent | UpdateReceived) -> WorkerRound:
+    def _entry(self, event: TaskSent | UpdateReceived | UpdateCompared) -> WorkerRound:
         return self._entries.setdefault(event.worker, {}).setdefault(event.round, WorkerRound())
 
     def _receive_update(self, event: UpdateReceived) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.reasons import Phase
@@ -65,7 +66,7 @@ def run_page(
     messages += describe_workers(summary)
     if not history.rounds:
         messages.append("There are no plots, because no round was started.")
-    tables = [_incidents(history), _workers(history), _rounds(history)]
+    tables = [_incidents(history), _workers(history), _differences(history), _rounds(history)]
     return Page(
         title=f"{summary['job']}: {phase}",
         heading=summary["job"],
@@ -130,6 +131,27 @@ def _workers(history: RunHistory) -> Table:
         for part in shown
     ]
     return Table("Workers", head, rows, note)
+
+
+def _differences(history: RunHistory) -> Table:
+    """Return how each worker's updates differ from those of the others, the longest first."""
+    found = []
+    for worker, entries in history.entries.items():
+        compared = [one.compared for one in entries.values() if one.compared is not None]
+        norms, cosines = [one.norm for one in compared if one.norm is not None], [one.cosine for one in compared if one.cosine is not None]
+        if norms:
+            found.append((worker, norms, cosines))
+    found.sort(key=lambda one: -max(one[1]))
+    note = "Norm: how much an update changes. Cosine: 1 if it points where the mean of the others does, -1 if against it."
+    if len(found) > _MAX_WORKERS:
+        half = _MAX_WORKERS // 2
+        note += f" Of {len(found)} workers, those with the largest norms and the lowest cosines are shown. {EVENTS} has all."
+        found = found[:half] + sorted(found[half:], key=lambda one: median(one[2] or [0.0]))[:half]
+    rows = [
+        (worker, number(median(norms)), number(max(norms)), *(f"{pick(cosines):.2f}" if cosines else "" for pick in (median, min)))
+        for worker, norms, cosines in found
+    ]
+    return Table("Updates compared", ("worker", "median norm", "largest", "median cosine", "lowest"), rows, note)
 
 
 def _range(between: tuple[float, float] | None) -> str:

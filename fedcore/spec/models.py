@@ -415,7 +415,12 @@ class Aggregation(Model):
             rule(
                 f"!has(self.maxNorm) || self.algorithm in {_WITH_NORM}",
                 "maxNorm has no meaning with this algorithm, which starts each round from nothing; use fedavg",
-            )
+            ),
+            rule(
+                f"!(has(self.clipNorm) || self.compareUpdates) || self.algorithm in {_WITH_NORM}",
+                "clipNorm and compareUpdates have no meaning with this algorithm, which starts each round from nothing; use fedavg",
+            ),
+            rule("!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm", "clipNorm must not be greater than maxNorm"),
         )
     )
 
@@ -436,6 +441,12 @@ class Aggregation(Model):
     """Largest L2 norm of the difference between an update and its base version, over all trained tensors. An update beyond it is rejected
     with the reason ``norm``. By default, only a value is refused that is 2**100 times larger than all of its tensor in the base, and
     than 1. Not for ``sum`` and ``concat``."""
+    clip_norm: float | None = Field(None, gt=0, allow_inf_nan=False)
+    """Workers scale a difference down to this L2 norm if it is longer, so that it still counts. With the same ``maxNorm``, the update of
+    a worker that does not do so is rejected. Not for ``sum``, ``concat`` and simulated clients."""
+    compare_updates: bool = False
+    """Show in report and metrics how long each update's difference is, and whether it points where the others do. The coordinator then
+    keeps the updates of a round until it closes. Not for ``sum``, ``concat``, simulated clients and a grid."""
 
     @property
     def any_length(self) -> bool:
@@ -449,9 +460,12 @@ class Aggregation(Model):
 
     @model_validator(mode="after")
     def _norm_has_a_meaning(self) -> Self:
-        if self.max_norm is not None and self.algorithm not in _WITH_NORM:
+        used = {"maxNorm": self.max_norm is not None, "clipNorm": self.clip_norm is not None, "compareUpdates": self.compare_updates}
+        if any(used.values()) and self.algorithm not in _WITH_NORM:
             text = f"has no meaning with {self.algorithm}, which starts each round from nothing; remove it, or use fedavg"
-            raise broken(("maxNorm", text))
+            raise broken(*((name, text) for name in used if used[name]))
+        if self.clip_norm is not None and self.max_norm is not None and self.clip_norm > self.max_norm:
+            raise broken(("clipNorm", f"{self.clip_norm:g} is above maxNorm ({self.max_norm:g}), so each clipped update would be rejected"))
         return self
 
     @model_validator(mode="after")
@@ -626,6 +640,14 @@ class Spec(Model):
                 "this transport.upload has no meaning with simulated clients or this algorithm; use weights",
             ),
             rule("!(has(self.privacy) && has(self.simulation))", "privacy cannot be used with simulated clients"),
+            rule(
+                "!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)",
+                "aggregation.clipNorm and compareUpdates cannot be used with simulated clients",
+            ),
+            rule(
+                "!(self.aggregation.compareUpdates && self.transport.upload.startsWith('fixed'))",
+                "aggregation.compareUpdates cannot be used with a grid, of which the coordinator reads only the sum",
+            ),
             rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
                 "!has(self.simulation) || !has(self.quorum.workersPerRound)",
@@ -710,6 +732,8 @@ class Spec(Model):
             raise broken(("transport.upload", f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
         if self.grid is not None and self.aggregation.max_share is not None:
             raise broken(("aggregation.maxShare", "cannot be used with a grid, on which workers multiply by their samples; remove it"))
+        if self.grid is not None and self.aggregation.compare_updates:
+            raise broken(("aggregation.compareUpdates", "cannot be used with a grid, of which the coordinator reads only the sum"))
         if self.grid is not None and algorithm not in _WITH_GRID:
             text = f"{algorithm} needs more than the sum of all changes; set it to weights, or use fedavg"
             raise broken(("transport.upload", text))
@@ -761,6 +785,9 @@ class Spec(Model):
             raise broken(("quorum.workersPerRound", "is not for simulated clients; use simulation.clientsPerRound"))
         if self.privacy is not None:
             raise broken(("privacy", "cannot be used with simulated clients, which keep no ledger; use real workers"))
+        for name, used in (("clipNorm", self.aggregation.clip_norm), ("compareUpdates", self.aggregation.compare_updates)):
+            if used:
+                raise broken((f"aggregation.{name}", "cannot be used with simulated clients; remove it, or use real workers"))
         if replicas > simulation.asked:
             raise broken(("workers.replicas", f"{replicas} is above the {simulation.asked} simulated clients of a round"))
         if self.aggregation.algorithm in _NEED_ALL:

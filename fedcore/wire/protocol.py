@@ -209,6 +209,8 @@ class Welcome(Message):
     parameters: dict[str, str]
     any_length: bool = False
     """Whether the first axis of an update's tensors may have another length than in the base."""
+    clip_norm: float | None = Field(None, gt=0)
+    """Set if the worker is to scale the difference of an update down to this L2 norm, where it is longer."""
     compression: Compression | None = None
     """Set if updates may be smaller than complete weights (docs/protocol.md)."""
     grid: Grid | None = None

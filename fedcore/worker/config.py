@@ -77,6 +77,8 @@ class WorkerOptions(ProcessOptions):
     """With masks: fewest organisations in a sum, if the job does not demand more."""
     colluding: int = Field(1, ge=0)
     """With masks: number of organisations that may side with the coordinator, if the job does not demand more."""
+    clip_norm: float | None = Field(None, gt=0)
+    """Scale the difference between an update and its base down to this L2 norm if it is longer, or to the job's if that is less."""
     privacy_ledger: Path | None = None
     """File that records the privacy budget spent on this data set, by all jobs. With it, the worker trains only with differential privacy
     (docs/differential-privacy.md). By default, a private job has a ledger of its own in --state-dir."""

@@ -95,6 +95,8 @@ class JobRule(Model):
     """``required``: send no update without masks, so that nobody learns it (docs/privacy.md)."""
     roster: Path | None = None
     """With masks: YAML file with the public keys of all whom the site accepts in a sum. A relative path starts at the policy file."""
+    clip_norm: float | None = Field(None, gt=0)
+    """Scale the difference between an update and its base down to this L2 norm if it is longer (docs/odd-workers.md)."""
     privacy: PrivacyCeiling | None = None
     """Train only with differential privacy, and only up to this ceiling (docs/differential-privacy.md)."""
     job_privacy: PrivacyPlan | None = None
@@ -260,6 +262,7 @@ class PolicyGuard:
             "min_count": self._policy.reveal.min_count,
             "secure_aggregation": given.secure_aggregation or rule.secure_aggregation is not None,
             "roster": given.roster or rule.roster,
+            "clip_norm": min(filter(None, (given.clip_norm, rule.clip_norm)), default=None),
         }
         if rule.privacy is not None:
             if given.privacy_ledger is not None:

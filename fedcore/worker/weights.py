@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from fedcore.aggregation.differences import clip_update
 from fedcore.aggregation.dtypes import BLOCK_VALUES
 from fedcore.aggregation.errors import InvalidHeaderError
 from fedcore.aggregation.fixed_point import Encoder
@@ -178,6 +179,10 @@ class WeightsFile:
         with np.errstate(over="ignore"):  # the coordinator refuses infinity by its place
             for name, value in changed.items():
                 np.copyto(targets[name], value)
+
+    def clip(self, base: bytes, limit: float) -> float:
+        """Shorten what has changed since the file was ``base`` to an L2 norm of at most ``limit``; return the norm that it had."""
+        return clip_update(self._layout, memoryview(base), self.body, limit)
 
     def changes(self, base: bytes, grid: Grid, samples: int) -> memoryview | Rejected:
         """Return what has changed since the file was ``base``, as an upload for a job with a grid; or which check it fails."""

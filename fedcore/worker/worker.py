@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import random
 import time
 from dataclasses import dataclass, replace
@@ -92,6 +93,8 @@ class WorkerLoop:
         """Set if updates are masked. What a coordinator says later does not change that."""
         self._packer: Packer | None = None
         """Set if updates are compressed."""
+        self._clip_norm: float | None = None
+        """Set if updates are clipped: the least of what job, policy and options say."""
         self._finished: UpdateReport | None = None
         """Kept because the coordinator may ask again after a restart."""
         self._last_update: _Update | None = None
@@ -156,6 +159,10 @@ class WorkerLoop:
             demand_masks(welcome)
         if welcome.client_sums is not None and (options.site or options.policy or options.privacy_ledger or welcome.privacy):
             message = "the job has simulated clients, and a site or a private worker trains only as itself"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        self._clip_norm = min(filter(None, (options.clip_norm, welcome.clip_norm)), default=None)
+        if self._clip_norm is not None and (welcome.any_length or welcome.client_sums is not None):
+            message = "this worker clips its updates, which cannot be done in a job with concat or simulated clients"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         with self._heartbeat.activity(None):
             runner: TaskRunner | ClientRunner
@@ -229,17 +236,14 @@ class WorkerLoop:
                 file, report = runner.initialize(order)
             else:
                 file = WeightsFile(self._session.download(order.base, buffer))
-                if grid is not None or self._packer is not None:
+                if grid is not None or self._packer is not None or self._clip_norm is not None:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
                 if report is not None and report.declined:
                     self._session.submit(order.round, self._policy.release(report, declined_round=order.round))
                     return None
                 if report is not None and not activity.superseded.is_set():
-                    if grid is not None:
-                        changes = file.changes(base, grid, self._policy.rounded(report.samples))
-                    elif self._packer is not None:
-                        changes = file.pack(base, self._packer)
+                    changes = self._encode(order.round, file, base, report.samples)
         if self._stopping.is_set():
             return None
         if report is None or activity.superseded.is_set():
@@ -255,6 +259,14 @@ class WorkerLoop:
             changes = None
         sha256 = "" if self._masked is None else hashlib.sha256(base).hexdigest()
         return _Update(order.round, base_id, file, report, changes, sha256)
+
+    def _encode(self, round_number: int, file: WeightsFile, base: bytes, samples: int) -> memoryview | Rejected | None:
+        """Clip what was trained, and return what is sent instead of its file, if anything; or the check that it fails."""
+        if self._clip_norm is not None and self._clip_norm < (norm := file.clip(base, self._clip_norm)) < math.inf:
+            log_event("update_clipped", round=round_number, norm=float(f"{norm:.4g}"), to=self._clip_norm)
+        if (grid := self._session.welcome.grid) is not None:
+            return file.changes(base, grid, self._policy.rounded(samples))
+        return None if self._packer is None else file.pack(base, self._packer)
 
     def _take_buffer(self) -> bytearray | None:
         """Return the memory of the last update, which no one asks for any more, or None if it cannot be used again."""

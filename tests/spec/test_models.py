@@ -56,7 +56,14 @@ def test_every_default_is_the_documented_one():
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
         },
-        "aggregation": {"algorithm": "fedavg", "parameters": {}, "maxShare": None, "maxNorm": None},
+        "aggregation": {
+            "algorithm": "fedavg",
+            "parameters": {},
+            "maxShare": None,
+            "maxNorm": None,
+            "clipNorm": None,
+            "compareUpdates": False,
+        },
         "transport": {"upload": "weights", "maxChange": 16.0, "maxSamples": 1_000_000},
         "simulation": None,
         "workers": {
@@ -274,6 +281,20 @@ def test_what_is_no_entrypoint(entrypoint):
             "maxNorm",
             "has no meaning with concat, which starts each round from nothing; remove it, or use fedavg",
             id="a norm without a base",
+        ),
+        pytest.param(
+            {"aggregation": {"clipNorm": 2, "maxNorm": 1}},
+            "spec.aggregation",
+            "clipNorm",
+            "2 is above maxNorm (1), so each clipped update would be rejected",
+            id="clipping too little",
+        ),
+        pytest.param(
+            {"aggregation": {"compareUpdates": True}, "transport": {"upload": "fixed40"}},
+            "spec",
+            "aggregation.compareUpdates",
+            "cannot be used with a grid, of which the coordinator reads only the sum",
+            id="comparing words",
         ),
     ],
 )

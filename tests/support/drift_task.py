@@ -56,3 +56,13 @@ class Scarce(Drift):
 
     def samples(self):
         return 0 if self.index == 1 else super().samples()
+
+
+class Contrary(Drift):
+    """All move two weights by (3, 4), but worker 1 ten times as far the other way."""
+
+    def initial_weights(self, seed):
+        return {"w": np.zeros(2, np.float32)}
+
+    def train(self, weights, work):
+        return Trained({"w": weights["w"] + np.float32([3, 4]) * (-10 if self.index == 1 else 1)}, self.samples())

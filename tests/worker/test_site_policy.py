@@ -150,3 +150,9 @@ def test_the_audit_log_has_what_was_sent_and_refused(guard, tmp_path):
     assert {(line["job"], line["place"]) for line in lines} == {("study-1", 3)}
     assert lines[1]["problem"] == "6 epochs in one round, at most 5 are allowed"
     assert lines[2]["sha256"] == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+
+
+@pytest.mark.parametrize(("given", "used"), [(None, 2), (1, 1), (3, 2)])
+def test_an_option_cannot_loosen_the_clipping_of_the_policy(guard, given, used):
+    options = WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", clip_norm=given)
+    assert guard("clipNorm: 2").options(options).clip_norm == used

@@ -130,8 +130,14 @@ WORKER_ROUND_TRIP = gauge("fedcore_worker_last_round_trip_seconds", "Duration of
 WORKER_LAST_ROUND = gauge("fedcore_worker_last_accepted_round", "Last round with an accepted update of the worker", _WORKER)
 WORKER_EPOCHS = gauge("fedcore_worker_assigned_epochs", "Epochs in the worker's last task", _WORKER)
 WORKER_SAMPLES = gauge("fedcore_worker_samples", "Training samples of the worker", _WORKER)
+WORKER_NORM = gauge("fedcore_worker_update_norm", "L2 norm of what the worker's last update has changed; only with compareUpdates", _WORKER)
+WORKER_COSINE = gauge(
+    "fedcore_worker_update_cosine",
+    "Cosine similarity of the worker's last update and the mean of the others; only with compareUpdates",
+    _WORKER,
+)
 
-PER_WORKER = (WORKER_UP, WORKER_LAST_SEEN, WORKER_ROUND_TRIP, WORKER_LAST_ROUND, WORKER_EPOCHS, WORKER_SAMPLES)
+PER_WORKER = (WORKER_UP, WORKER_LAST_SEEN, WORKER_ROUND_TRIP, WORKER_LAST_ROUND, WORKER_EPOCHS, WORKER_SAMPLES, WORKER_NORM, WORKER_COSINE)
 """Metrics of single workers. If there are many workers, only some have these series."""
 CATALOGUE = (
     *(BUILD_INFO, RUN_INFO, PHASE, FINISHED, RUN_START, RUN_END, CHECKPOINT_TIME, RESTARTS),

@@ -25,6 +25,7 @@ from fedcore.events import (
     RunStarted,
     TaskSent,
     TaskSuperseded,
+    UpdateCompared,
     UpdateReceived,
     WorkerLeft,
     WorkerLost,
@@ -60,6 +61,8 @@ class WorkerHistory:
     epochs: float | None = None
     """Epochs of its last task."""
     task_round: int = 0
+    compared: UpdateCompared | None = None
+    """Its last update beside the others."""
 
 
 @dataclass(slots=True)
@@ -104,6 +107,8 @@ class MetricsState:
                 return self._send_task(event)
             case UpdateReceived():
                 return self._receive_update(event)
+            case UpdateCompared() if event.worker in self.workers:
+                self.workers[event.worker].compared = event
             case TaskSuperseded():
                 return (self._observe_round_trip(event.worker, event.round_trip_s, "superseded"),)
             case RoundDeadlineMissed():

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.metrics.counters import MetricsState
     from fedcore.engine.engine import Engine
     from fedcore.engine.membership import Worker
+    from fedcore.events import UpdateCompared
     from fedcore.metrics import MetricDefinition
 
 
@@ -38,6 +39,7 @@ class WorkerReading:
     accepted_round: int | None
     epochs: float | None
     samples: int
+    compared: UpdateCompared | None = None
 
 
 def choose(policy: Policy, workers: Sequence[WorkerReading]) -> Collection[str]:
@@ -182,6 +184,7 @@ def _reading(worker: Worker, history: MetricsState, unix_offset: float) -> Worke
         None if known is None else known.accepted_round,
         None if known is None else known.epochs,
         worker.samples,
+        None if known is None else known.compared,
     )
 
 
@@ -201,6 +204,8 @@ def worker_series(workers: Sequence[WorkerReading], shown: Iterable[str]) -> Ite
             (m.WORKER_ROUND_TRIP, worker.round_trip_s),
             (m.WORKER_LAST_ROUND, worker.accepted_round),
             (m.WORKER_EPOCHS, worker.epochs),
+            (m.WORKER_NORM, None if worker.compared is None else worker.compared.norm),
+            (m.WORKER_COSINE, None if worker.compared is None else worker.compared.cosine),
         ):
             if value is not None:
                 yield metric, labels, value

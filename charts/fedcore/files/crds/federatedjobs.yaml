@@ -388,6 +388,7 @@ spec:
                 default:
                   algorithm: fedavg
                   parameters: {}
+                  compareUpdates: false
                 properties:
                   algorithm:
                     description: '``fedavg``: the mean of the updates, weighted by samples. ``fedavgm``, ``fedadam``, ``fedyogi`` and ``fedadagrad``: a step from the
@@ -435,9 +436,24 @@ spec:
                       than 1. Not for ``sum`` and ``concat``.'
                     type: number
                     minimum: 0
+                  clipNorm:
+                    description: 'Workers scale a difference down to this L2 norm if it is longer, so that it still counts. With the same ``maxNorm``, the update of
+
+                      a worker that does not do so is rejected. Not for ``sum``, ``concat`` and simulated clients.'
+                    type: number
+                  compareUpdates:
+                    description: 'Show in report and metrics how long each update''s difference is, and whether it points where the others do. The coordinator then
+
+                      keeps the updates of a round until it closes. Not for ``sum``, ``concat``, simulated clients and a grid.'
+                    type: boolean
+                    default: false
                 x-kubernetes-validations:
                 - message: maxNorm has no meaning with this algorithm, which starts each round from nothing; use fedavg
                   rule: '!has(self.maxNorm) || self.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean'']'
+                - message: clipNorm and compareUpdates have no meaning with this algorithm, which starts each round from nothing; use fedavg
+                  rule: '!(has(self.clipNorm) || self.compareUpdates) || self.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean'']'
+                - message: clipNorm must not be greater than maxNorm
+                  rule: '!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm'
               transport:
                 description: How workers send their updates.
                 type: object
@@ -712,6 +728,10 @@ spec:
               rule: self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi', 'trimmedmean'] && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi']))
             - message: privacy cannot be used with simulated clients
               rule: '!(has(self.privacy) && has(self.simulation))'
+            - message: aggregation.clipNorm and compareUpdates cannot be used with simulated clients
+              rule: '!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)'
+            - message: aggregation.compareUpdates cannot be used with a grid, of which the coordinator reads only the sum
+              rule: '!(self.aggregation.compareUpdates && self.transport.upload.startsWith(''fixed''))'
             - message: managedBy is immutable
               rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
             - message: quorum.workersPerRound is not for simulated clients; use simulation.clientsPerRound

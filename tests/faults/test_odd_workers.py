@@ -1,0 +1,32 @@
+"""A worker that pulls the other way is shown in the report, and clipping limits what it does to the model."""
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from fedcore.report.history import RunHistoryBuilder
+from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.report.run_page import run_page
+
+ODD = {"spec.task.entrypoint": "drift_task:Contrary", "spec.rounds": 2}
+
+
+def test_the_report_shows_who_pulls_the_other_way(runs):
+    done = runs.run(ODD | {"spec.aggregation.compareUpdates": "true"})
+    assert done.exit_code == 0, done.stderr
+    builder = RunHistoryBuilder()
+    for event in read_events(done.run_dir / EVENTS):
+        builder.feed(event)
+    (table,) = (table for table in run_page(done.summary, builder.history(), {}).tables if table.title == "Updates compared")
+    assert table.rows[0] == ("worker-1", "50", "50", "-1.00", "-1.00")
+    assert [row[1] for row in table.rows[1:]] == ["5", "5"]
+    assert len(done.named("update_compared")) == 6
+
+
+def test_an_update_is_clipped_before_it_is_masked(runs):
+    masked = {"spec.transport.upload": "fixed64", "spec.security.secureAggregation.mode": "required"}
+    done = runs.run(ODD | masked | {"spec.aggregation.clipNorm": 6, "spec.aggregation.maxNorm": 6})
+    assert done.exit_code == 0, done.stderr
+    step = np.average([1, -6 / 5, 1], weights=[100, 101, 102])
+    assert load_file(done.run_dir / "model.safetensors")["w"] == pytest.approx([2 * 3 * step, 2 * 4 * step], rel=1e-4)
+    assert ["update_clipped" in done.log(f"worker-{index}") for index in range(3)] == [False, True, False]
