@@ -9,6 +9,7 @@ import signal
 import pytest
 
 from support.runs import TASK, Runs, children, wait_for_file
+from support.sum_faults_task import FAULTS
 
 GRID = {"spec.transport.upload": "fixed40", "spec.transport.maxSamples": 10000, "spec.rounds": 4, "spec.workers.replicas": 4}
 MASKED = GRID | {"spec.security.secureAggregation.mode": "required"}
@@ -39,13 +40,17 @@ def test_masked_run_has_the_same_bytes(runs, plain):
     assert uploaded == {50_000 * 5}
 
 
-@pytest.mark.timeout(180)
-def test_eight_workers(runs):
-    more = {"spec.workers.replicas": 8, "spec.rounds": 2}
-    plain, masked = (runs.run(fields | more, run_dir=runs.folder / name) for name, fields in (("plain", GRID), ("masked", MASKED)))
-    assert plain.exit_code == masked.exit_code == 0, masked.stderr
-    assert masked.model == plain.model
-    assert {row["accepted"] for row in masked.rounds} == {"8"}
+@pytest.mark.long
+@pytest.mark.parametrize("workers", [4, 8, 40])
+def test_workers_and_coordinator_killed_at_each_step(runs, workers):
+    shutil.copy(TASK.with_name("sum_faults_task.py"), runs.folder)
+    more = {"spec.workers.replicas": workers, "spec.rounds": len(FAULTS), "spec.quorum.roundTimeoutSeconds": 300}
+    faults = {"spec.task.entrypoint": "sum_faults_task:task", "spec.coordinator.maxRestarts": 4, "spec.workers.maxRestartsPerWorker": 4}
+    masked = runs.run(MASKED | more | faults, limit=600)
+    assert masked.exit_code == 0, masked.stderr[-5000:]
+    assert {tuple(path.stem.split("-")) for path in runs.folder.glob("*.killed")} == set(FAULTS)
+    assert (masked.summary["worker_restarts"], masked.summary["coordinator_restarts"]) == (4, 4)
+    assert masked.model == runs.run(GRID | more, run_dir=runs.folder / "plain", limit=600).model
 
 
 @pytest.mark.parametrize("kill", ["worker-2@2", "coordinator@3"])

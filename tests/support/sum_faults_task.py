@@ -1,0 +1,33 @@
+"""The task of `drift_task`, in workers that kill a process exactly when the order for a step of a masked sum arrives.
+
+Each round has one of `FAULTS`. The first worker that gets the order strikes, and leaves a file beside this one.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from fedcore.worker.worker import WorkerLoop
+
+FAULTS = [(victim, step) for victim in ("worker", "coordinator") for step in ("share", "upload", "agree", "open")]
+
+
+def task(context):
+    from drift_task import Drift
+
+    add_up = WorkerLoop._add_up
+
+    def strike_first(loop, order):
+        victim, step = FAULTS[order.round - 1]
+        if order.sum.step == step:
+            with suppress(FileExistsError):
+                Path(__file__).with_name(f"{victim}-{step}.killed").touch(exist_ok=False)
+                own = psutil.Process()
+                (own if victim == "worker" else next(one for one in own.parent().children() if victim in one.cmdline())).kill()
+        add_up(loop, order)
+
+    WorkerLoop._add_up = strike_first
+    return Drift(context)
