@@ -9,7 +9,7 @@ A change of a float is rounded to a multiple of ``2**exponent``, which follows f
 from __future__ import annotations
 
 import math
-from functools import partial
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -37,6 +37,8 @@ Words: TypeAlias = "NDArray[np.uint64]"
 
 PIECE_WORDS = 2**16
 """Values to handle at once: their words fit into the cache."""
+_ENCODED_WORDS = 2**14
+"""Values to encode at once: fewer, because each passes through several arrays."""
 _MIN_PIECES = 4
 """Fewest pieces for which a thread is worth its cost."""
 _PACKED = {32: np.dtype("<u4"), 40: np.dtype([("low", "<u4"), ("high", "u1")]), 64: np.dtype("<u8")}
@@ -119,29 +121,31 @@ class Encoder:
 
         It has a packed word for each value, in the order of the base's file. Both files are complete.
         """
-        packed = np.empty(count_values(self._layout), _PACKED[self._grid.width])
+        size = self._grid.width // 8
+        packed = np.empty(count_values(self._layout) * size, np.uint8)
         end = 0
         for tensor in self._layout.tensors:
             dtype = dtype_of(tensor)
-            for start in range(0, tensor.values, PIECE_WORDS):
-                count, offset = min(PIECE_WORDS, tensor.values - start), self._layout.header_bytes + tensor.offset + start * dtype.size
+            for start in range(0, tensor.values, _ENCODED_WORDS):
+                count, offset = min(_ENCODED_WORDS, tensor.values - start), self._layout.header_bytes + tensor.offset + start * dtype.size
                 old, new = (np.frombuffer(file, dtype.unsigned, count, offset) for file in (base, update))
                 terms = self._terms(tensor, dtype, old, new)
                 if isinstance(terms, Rejected):
                     return terms
-                packed[end : end + count] = pack(terms, self._grid.width)
+                packed[end * size : (end + count) * size] = pack(terms, self._grid.width).view(np.uint8)
                 end += count
         norm, most = math.sqrt(self._squares), self._grid.max_norm
         if most is not None and norm > most:
             return Rejected(Rejection.NORM, f"the L2 norm of its difference to the base is {norm:.4g}; maxNorm is {most:g}")
-        return packed.view(np.uint8).data
+        return packed.data
 
     def _terms(self, tensor: Tensor, dtype: Dtype, old: Raw, new: Raw) -> Words | Rejected:
         is_float = dtype.kind is DtypeKind.FLOAT
-        before, after = (sum(dtype.doubles(values)) for values in (old, new))
-        with np.errstate(invalid="ignore", over="ignore"):  # what is not finite may stay as it is in the base
-            change = np.where(old == new, 0.0, after - before)
-        largest = float(np.abs(change).max())
+        before, change = (reduce(np.add, dtype.doubles(values)) for values in (old, new))
+        with np.errstate(invalid="ignore", over="ignore"):
+            change -= before
+        change[old == new] = 0.0  # what is not finite may stay as it is in the base
+        largest = float(np.maximum(change.max(), -change.min()))
         if not math.isfinite(largest):
             return Rejected(Rejection.NON_FINITE, f"tensor {tensor.name!r} has NaN or infinity")
         most = self._grid.max_change if is_float else self._grid.max_integer_change
@@ -151,7 +155,7 @@ class Encoder:
         if not is_float:
             integers = new.view(dtype.native).astype(np.int64) - old.view(dtype.native).astype(np.int64)
             return (integers * self._samples).view(np.uint64)
-        if self._layout.role(tensor.name) is Role.TRAINED:
+        if self._grid.max_norm is not None and self._layout.role(tensor.name) is Role.TRAINED:
             self._squares += float(change @ change)
         change *= math.ldexp(self._samples, -self._grid.exponent)
         return np.rint(change, out=change).astype(np.int64).view(np.uint64)
