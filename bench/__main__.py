@@ -79,6 +79,7 @@ def parser() -> argparse.ArgumentParser:
 
     masks = benches.add_parser("masks", help="processor time of a worker for the masks on its update")
     _size(masks, workers=8, mb=100.0)
+    masks.add_argument("--flower", type=Path, metavar="PYTHON", help="compare with SecAgg+, run by this Python, which has flwr 1.42")
     masks.add_argument("--repeats", type=int, default=5)
 
     masked = benches.add_parser("masked-round", help="a masked round with 5 s of training, relative to one without masks")
@@ -147,7 +148,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "against":
             return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs)
         case "masks":
-            return measure_masks(given.workers, given.mb, given.repeats)
+            return measure_masks(given.workers, given.mb, given.repeats, given.flower)
         case "masked-round":
             return measure_masked_round(given.workers, given.mb, given.repeats)
         case "lora":

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
 import time
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,8 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def measure_masks(workers: int, megabytes: float, repeats: int) -> dict[str, Any]:
-    """Return the processor seconds for the masks of one update, and for making its words."""
+def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | None = None) -> dict[str, Any]:
+    """Return the processor seconds for the masks of one update, and for making its words.
+
+    ``flower`` is a Python that has Flower. Its SecAgg+ then does both for the same values, in turn with this.
+    """
     layout = Layout((), 0, 0).replaced([Tensor("w", "F32", (int(megabytes * 250_000),), 0, 0)])
     base = bytearray(layout.file_bytes)
     update = bytearray(base)
@@ -28,13 +34,23 @@ def measure_masks(workers: int, megabytes: float, repeats: int) -> dict[str, Any
     found: dict[str, Any] = {}
     for width in (32, 40):
         encoder = Encoder(declare_grid(width, 16.0, 1_000_000), layout, 1000)
-        encode, hide = [], []
+        encode, hide, theirs = [], [], []
         for _ in range(repeats):
             body, seconds = _timed(partial(encoder.encode, memoryview(base), memoryview(update)))
             encode.append(seconds)
             keys = [os.urandom(32) for _ in range(workers)]
             hide.append(_timed(partial(_hide, width, keys, body))[1])
+            if flower is not None:
+                command = [flower, "-I", Path(__file__).with_name("flower_masks.py"), workers, layout.data_bytes // 4]
+                theirs.append(json.loads(subprocess.check_output(list(map(str, command)), timeout=900)))
         found[f"fixed{width}"] = {**spread("masks_s", hide, 2), **spread("words_s", encode, 2), "bytes_ratio": body.nbytes / len(base)}
+        if theirs:
+            control = [one["seconds"] for one in theirs]
+            found[f"fixed{width}"] |= {
+                **spread("flower_s", control, 2),
+                **spread("ratio", (np.add(encode, hide) / control).tolist(), 3),
+                "flower_bytes_ratio": theirs[0]["bytes_ratio"],
+            }
     return {"bench": "masks", "workers": workers, "mb": megabytes, "repeats": repeats, **found, **machine()}
 
 
