@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 class Runtime:
     """Runs the engine of one job.
 
-    Paracounterss
+    Parameters
     ----------
     engine : Engine
         A new or restored one.

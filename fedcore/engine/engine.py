@@ -464,6 +464,7 @@ class Engine:
             parameters=dict(self.spec.task.parameters),
             any_length=aggregation.any_length,
             client_sums=None if self.spec.simulation is None else ClientSums(total=aggregation.total, max_norm=aggregation.max_norm),
+            total=aggregation.total or None,
             clip_norm=aggregation.clip_norm,
             compression=self.spec.compression,
             grid=self.spec.grid,

@@ -413,12 +413,8 @@ class Aggregation(Model):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                f"!has(self.maxNorm) || self.algorithm in {_WITH_NORM}",
-                "maxNorm has no meaning with this algorithm, which starts each round from nothing; use fedavg",
-            ),
-            rule(
-                f"!(has(self.clipNorm) || self.compareUpdates) || self.algorithm in {_WITH_NORM}",
-                "clipNorm and compareUpdates have no meaning with this algorithm, which starts each round from nothing; use fedavg",
+                f"!(has(self.maxNorm) || has(self.clipNorm) || self.compareUpdates) || self.algorithm in {_WITH_NORM}",
+                "maxNorm, clipNorm and compareUpdates have no meaning with this algorithm; use fedavg",
             ),
             rule("!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm", "clipNorm must not be greater than maxNorm"),
         )
@@ -441,12 +437,10 @@ class Aggregation(Model):
     """Largest L2 norm of the difference between an update and its base version, over all trained tensors. An update beyond it is rejected
     with the reason ``norm``. By default, only a value is refused that is 2**100 times larger than all of its tensor in the base, and
     than 1. Not for ``sum`` and ``concat``."""
-    clip_norm: float | None = Field(None, gt=0, allow_inf_nan=False)
-    """Workers scale a difference down to this L2 norm if it is longer, so that it still counts. With the same ``maxNorm``, the update of
-    a worker that does not do so is rejected. Not for ``sum``, ``concat`` and simulated clients."""
+    clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
+    """Workers scale a longer difference down to this L2 norm, so that it still counts."""
     compare_updates: bool = False
-    """Show in report and metrics how long each update's difference is, and whether it points where the others do. The coordinator then
-    keeps the updates of a round until it closes. Not for ``sum``, ``concat``, simulated clients and a grid."""
+    """Show norm and direction of each update. The coordinator keeps all until their round closes."""
 
     @property
     def any_length(self) -> bool:
@@ -604,7 +598,7 @@ class Privacy(Model):
 
 DEFINING_PARTS = ("seed", "task", "workload", "aggregation", "transport", "simulation", "privacy")
 """Parts of the spec that define the result of a run. They change neither while it runs nor when it is resumed."""
-_NOT_STARTED = "!has(oldSelf.status) || !has(oldSelf.status.startTime)"
+_NOT_STARTED = "!has(oldSelf.?status.startTime)"
 """A job that has not started may still be corrected."""
 _NOT_ACCEPTED = "has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == 'Accepted' && one.status == 'False')"
 """An entry that made a running job invalid may be removed again."""
@@ -619,7 +613,13 @@ _IMMUTABLE = (
 )
 
 
+_ALWAYS_SET = {f"spec.{part}" for part in ("seed", "task", "workload", "aggregation", "transport", "coordinator", "security")}
+"""They are required, or the API server fills in their defaults."""
+
+
 def _unchanged(path: str) -> str:
+    if path in _ALWAYS_SET:
+        return f"self.{path} == oldSelf.{path}"
     return f"has(self.{path}) == has(oldSelf.{path}) && (!has(self.{path}) || self.{path} == oldSelf.{path})"
 
 
@@ -642,11 +642,11 @@ class Spec(Model):
             rule("!(has(self.privacy) && has(self.simulation))", "privacy cannot be used with simulated clients"),
             rule(
                 "!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)",
-                "aggregation.clipNorm and compareUpdates cannot be used with simulated clients",
+                "clipNorm and compareUpdates cannot be used with simulated clients",
             ),
             rule(
                 "!(self.aggregation.compareUpdates && self.transport.upload.startsWith('fixed'))",
-                "aggregation.compareUpdates cannot be used with a grid, of which the coordinator reads only the sum",
+                "compareUpdates cannot be used with a grid",
             ),
             rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
@@ -732,6 +732,9 @@ class Spec(Model):
             raise broken(("transport.upload", f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
         if self.grid is not None and self.aggregation.max_share is not None:
             raise broken(("aggregation.maxShare", "cannot be used with a grid, on which workers multiply by their samples; remove it"))
+        clip, most = self.aggregation.clip_norm, self.aggregation.max_norm
+        if self.compression is not None and clip is not None and most is not None and most < 1.2 * clip:
+            raise broken(("aggregation.maxNorm", f"{self.compression} rounds updates after their clipping; allow 1.2 times clipNorm"))
         if self.grid is not None and self.aggregation.compare_updates:
             raise broken(("aggregation.compareUpdates", "cannot be used with a grid, of which the coordinator reads only the sum"))
         if self.grid is not None and algorithm not in _WITH_GRID:

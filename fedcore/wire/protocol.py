@@ -209,6 +209,8 @@ class Welcome(Message):
     parameters: dict[str, str]
     any_length: bool = False
     """Whether the first axis of an update's tensors may have another length than in the base."""
+    total: bool | None = None
+    """True if an update is no step from its base, but is added to the others or joined with them: ``sum`` and ``concat``."""
     clip_norm: float | None = Field(None, gt=0)
     """Set if the worker is to scale the difference of an update down to this L2 norm, where it is longer."""
     compression: Compression | None = None

@@ -161,8 +161,8 @@ class WorkerLoop:
             message = "the job has simulated clients, and a site or a private worker trains only as itself"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         self._clip_norm = min(filter(None, (options.clip_norm, welcome.clip_norm)), default=None)
-        if self._clip_norm is not None and (welcome.any_length or welcome.client_sums is not None):
-            message = "this worker clips its updates, which cannot be done in a job with concat or simulated clients"
+        if self._clip_norm is not None and (welcome.total or welcome.any_length or welcome.client_sums is not None):
+            message = "this worker clips its updates, which cannot be done in a job with sum, concat or simulated clients"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         with self._heartbeat.activity(None):
             runner: TaskRunner | ClientRunner

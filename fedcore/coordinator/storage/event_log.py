@@ -17,6 +17,7 @@ from fedcore.events import (
     SpecChanged,
     TaskSent,
     TaskSuperseded,
+    UpdateCompared,
     UpdateReceived,
     current_time,
     parse_event,
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from fedcore.events import Event
 
 
-_NOT_LOGGED = (TaskSent, TaskSuperseded, CheckpointWritten)
+_NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
 """Events that come once per worker and round, or repeat another one: they are written to the file, but not to stderr."""
 
 

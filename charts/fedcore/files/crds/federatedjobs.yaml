@@ -437,21 +437,16 @@ spec:
                     type: number
                     minimum: 0
                   clipNorm:
-                    description: 'Workers scale a difference down to this L2 norm if it is longer, so that it still counts. With the same ``maxNorm``, the update of
-
-                      a worker that does not do so is rejected. Not for ``sum``, ``concat`` and simulated clients.'
+                    description: Workers scale a longer difference down to this L2 norm, so that it still counts.
                     type: number
+                    minimum: 1.0e-09
                   compareUpdates:
-                    description: 'Show in report and metrics how long each update''s difference is, and whether it points where the others do. The coordinator then
-
-                      keeps the updates of a round until it closes. Not for ``sum``, ``concat``, simulated clients and a grid.'
+                    description: Show norm and direction of each update. The coordinator keeps all until their round closes.
                     type: boolean
                     default: false
                 x-kubernetes-validations:
-                - message: maxNorm has no meaning with this algorithm, which starts each round from nothing; use fedavg
-                  rule: '!has(self.maxNorm) || self.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean'']'
-                - message: clipNorm and compareUpdates have no meaning with this algorithm, which starts each round from nothing; use fedavg
-                  rule: '!(has(self.clipNorm) || self.compareUpdates) || self.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean'']'
+                - message: maxNorm, clipNorm and compareUpdates have no meaning with this algorithm; use fedavg
+                  rule: '!(has(self.maxNorm) || has(self.clipNorm) || self.compareUpdates) || self.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean'']'
                 - message: clipNorm must not be greater than maxNorm
                   rule: '!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm'
               transport:
@@ -728,9 +723,9 @@ spec:
               rule: self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi', 'trimmedmean'] && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi']))
             - message: privacy cannot be used with simulated clients
               rule: '!(has(self.privacy) && has(self.simulation))'
-            - message: aggregation.clipNorm and compareUpdates cannot be used with simulated clients
+            - message: clipNorm and compareUpdates cannot be used with simulated clients
               rule: '!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)'
-            - message: aggregation.compareUpdates cannot be used with a grid, of which the coordinator reads only the sum
+            - message: compareUpdates cannot be used with a grid
               rule: '!(self.aggregation.compareUpdates && self.transport.upload.startsWith(''fixed''))'
             - message: managedBy is immutable
               rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
@@ -1213,32 +1208,32 @@ spec:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: spec.seed is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.seed) == has(oldSelf.spec.seed) && (!has(self.spec.seed) || self.spec.seed == oldSelf.spec.seed))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.seed == oldSelf.spec.seed)'
         - message: spec.task is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.task) == has(oldSelf.spec.task) && (!has(self.spec.task) || self.spec.task == oldSelf.spec.task))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.task == oldSelf.spec.task)'
         - message: spec.workload is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workload) == has(oldSelf.spec.workload) && (!has(self.spec.workload) || self.spec.workload == oldSelf.spec.workload))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.workload == oldSelf.spec.workload)'
         - message: spec.aggregation is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.aggregation) == has(oldSelf.spec.aggregation) && (!has(self.spec.aggregation) || self.spec.aggregation == oldSelf.spec.aggregation))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.aggregation == oldSelf.spec.aggregation)'
         - message: spec.transport is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.transport) == has(oldSelf.spec.transport) && (!has(self.spec.transport) || self.spec.transport == oldSelf.spec.transport))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.transport == oldSelf.spec.transport)'
         - message: spec.simulation is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
         - message: spec.privacy is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
         - message: spec.coordinator is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.coordinator) == has(oldSelf.spec.coordinator) && (!has(self.spec.coordinator) || self.spec.coordinator == oldSelf.spec.coordinator))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.coordinator == oldSelf.spec.coordinator)'
         - message: spec.workers.image is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
         - message: spec.workers.template is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
         - message: spec.workers.stateClaimTemplate is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'
         - message: spec.workers.stateClaimName is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(self.spec.security) == has(oldSelf.spec.security) && (!has(self.spec.security) || self.spec.security == oldSelf.spec.security))'
+          rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
         - message: workers.replicas is immutable once a job with simulated clients has started
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
-          rule: '!has(oldSelf.status) || !has(oldSelf.status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
+          rule: '!has(oldSelf.?status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
