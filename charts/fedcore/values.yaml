@@ -57,7 +57,7 @@ gateway:
   replicas: 1
   resources:
     requests: {cpu: 100m, memory: 64Mi}
-    limits: {memory: 512Mi}
+    limits: {memory: 1Gi}
   service: {type: LoadBalancer, annotations: {}}
   clusterDomain: cluster.local     # ending of the names of Services
 
