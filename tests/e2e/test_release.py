@@ -48,7 +48,7 @@ def test_charts_are_pushed_as_oci_artefacts_and_installed_from_there(dist, local
     assert "kind: Deployment" in rendered
 
 
-def test_the_plugin_needs_no_python(dist, local_cluster, tmp_path):
+def test_the_plugin_needs_no_python(dist, operator, local_cluster, tmp_path):
     (archive,) = dist.glob("kubectl-fedjob-*.tar.gz")
     manifest = yaml.safe_load((dist / "fedjob.yaml").read_text())["spec"]["platforms"][0]
     assert manifest["uri"] == f"https://downloads.example.org/{archive.name}"
