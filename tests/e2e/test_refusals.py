@@ -1,6 +1,7 @@
 """Clusters that refuse what a job needs: its status names the cause, `why` says what to do, and the job starts once that is done."""
 
 import json
+import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
 
@@ -9,6 +10,7 @@ import pytest
 from fedcore.spec.times import format_time
 from tests.cluster.commands import wait_until
 from tests.e2e.fedjob import Fedjob
+from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
 
@@ -106,10 +108,11 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
         operator.wait_ready()
         for case, job in jobs.items():
             template = {"spec": {"serviceAccountName": "trainer"} if case == "no account" else {}}
+            began = time.monotonic()
             apply_job(cluster, job.namespace, JOB, {"workers": {"replicas": 1, "template": template}})
-        for case, job in jobs.items():
             _, words, todo = CASES[case]
             job.wait(words, lambda status, words=words: any(words in one.message and one.status == "False" for one in status.conditions))
+            record_figure(f"{case}: the status names the cause after", time.monotonic() - began, "s")
             said = Fedjob.installed(cluster, job.namespace, tmp_path)("why", JOB)
             assert words in said
             assert todo.lower() in said.lower()
@@ -139,12 +142,14 @@ def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
         creating["state"] = {"waiting": {"reason": "ContainerCreating"}}
         write_status(job, "coordinator-1", {"phase": "Pending", "containerStatuses": [creating]})
         warn(job, "coordinator-1", "FailedMount", 'configmap "settings" not found')
+        began = time.monotonic()
         for attempt in range(1, 5):  # the fourth restart waits
             wait_until("its pod", lambda attempt=attempt: any(pod["metadata"]["name"] == f"{JOB}-worker-0-{attempt}" for pod in job.pods()))
             refused = {"phase": "Failed", "reason": "UnexpectedAdmissionError", "message": "Allocate failed: no nvidia.com/gpu"}
             write_status(job, f"worker-0-{attempt}", refused)
         job.wait("the mount", lambda _: 'FailedMount: configmap "settings" not found' in job.condition("CoordinatorReady")[2])
         job.wait("the device", lambda _: "worker-0: UnexpectedAdmissionError: Allocate failed" in job.condition("QuorumMet")[2])
+        record_figure("mount and device: the status names both causes after", time.monotonic() - began, "s")
         said = Fedjob.installed(cluster, namespace, tmp_path)("why", JOB)
         for words in ("a volume cannot be mounted", "check the claim", "was refused by its node", "device plugins"):
             assert words in said.lower(), said
