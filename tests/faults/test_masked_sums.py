@@ -65,3 +65,9 @@ def test_coordinator_killed_when_members_may_have_agreed(runs, plain):
     wait_for_file(runs.run_dir / "masked-sum" / "state.json")
     os.kill(coordinator, signal.SIGKILL)
     assert_same(runs.finish(process), plain)
+
+
+def test_words_may_be_much_longer_than_the_model(runs):
+    changes = {"spec.transport.upload": "fixed64", "spec.task.parameters.values": 1000000, "spec.rounds": 1, "spec.workers.replicas": 1}
+    done = runs.run(changes)
+    assert [(row["result"], row["bytes"]) for row in done.updates] == [("accepted", "8000000")]
