@@ -50,7 +50,7 @@ def compare_updates(base: BaseVersion, updates: Sequence[UpdateFile]) -> list[Co
     with np.errstate(all="ignore"):
         for tensor, start, count in _pieces(base.layout, min(_PIECE_VALUES, _HELD_VALUES // len(updates))):
             old = _read(base, tensor, start, count)
-            own = np.stack([_subtract(dtype_of(tensor), _read(update, tensor, start, count), old) for update in updates])
+            own = np.stack([dtype_of(tensor).subtract(_read(update, tensor, start, count), old) for update in updates])
             others = _sum_others(own * samples)
             sums += [np.einsum("ij,ij->i", *pair) for pair in ((own, own), (others, others), (own, others))]
         norms, lengths = np.sqrt(sums[0]), np.sqrt(sums[:2]).prod(axis=0)
@@ -76,14 +76,14 @@ def clip_update(layout: Layout, base: memoryview, update: memoryview, limit: flo
         pieces.append((dtype, new, old))
 
     def measure(factor: float) -> float:
-        changes = (_subtract(dtype, _scale(dtype, new, old, factor), old) for dtype, new, old in pieces)
+        changes = (dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in pieces)
         return math.sqrt(sum(float(np.square(change).sum()) for change in changes))
 
     with np.errstate(all="ignore"):
         norm = measure(1.0)
         if limit < norm < math.inf:
             factors = (limit / norm * (1 - margin) for margin in _MARGINS)
-            # Not the limit itself: whoever checks the norm adds the squares in another order.
+            # Stay just below the limit: the check of maxNorm adds the squares in another order.
             factor = next((factor for factor in factors if measure(factor) <= limit * (1 - 2**-30)), 0.0)
             for dtype, new, old in pieces:
                 new[:] = _scale(dtype, new, old, factor)
@@ -103,17 +103,12 @@ def _read(file: StoredFile, tensor: Tensor, start: int, count: int) -> Raw:
     return file.values(file.checked.layout.indices[tensor.name], start * dtype.size, np.empty(count, dtype.unsigned))
 
 
-def _subtract(dtype: Dtype, new: Raw, old: Raw) -> NDArray[np.float64]:
-    """Return the changes; an infinity that has stayed has none."""
-    return np.where(new == old, 0.0, dtype.doubles(new)[0] - dtype.doubles(old)[0])
-
-
 def _scale(dtype: Dtype, new: Raw, old: Raw, factor: float) -> Raw:
     """Return the values that are ``factor`` of the way from the old to the new ones."""
     if factor == 1:
         return new
     moved = np.empty_like(old)
-    dtype.store(dtype.doubles(old)[0] + factor * _subtract(dtype, new, old), moved)
+    dtype.store(dtype.doubles(old)[0] + factor * dtype.subtract(new, old), moved)
     return np.where(new == old, old, moved)
 
 

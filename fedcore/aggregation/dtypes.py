@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+from functools import reduce
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -132,6 +133,14 @@ class Dtype:
         if self.kind is DtypeKind.INTEGER and self.size == 8:
             return [(values >> 32).astype(np.float64) * 2.0**32, (raw & raw.dtype.type(2**32 - 1)).astype(np.float64)]
         return [values.astype(np.float64)]
+
+    def subtract(self, new: Raw, old: Raw) -> NDArray[np.float64]:
+        """Return ``new - old`` in a new array. Equal bits give 0, also those of infinity and NaN."""
+        before, change = (reduce(np.add, self.doubles(values)) for values in (old, new))
+        with np.errstate(invalid="ignore", over="ignore"):
+            change -= before
+        change[old == new] = 0.0
+        return change
 
     def store(self, values: NDArray[Any], out: Raw) -> None:
         """Round float64 values half to even and write their bits; integers are only converted."""

@@ -9,7 +9,7 @@ A change of a float is rounded to a multiple of ``2**exponent``, which follows f
 from __future__ import annotations
 
 import math
-from functools import partial, reduce
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -75,6 +75,11 @@ def count_values(layout: Layout) -> int:
     return sum(tensor.values for tensor in layout.tensors)
 
 
+def count_bytes(layout: Layout, width: int) -> int:
+    """Return the length of an upload with a word of ``width`` bits for each value of a model."""
+    return count_values(layout) * width // 8
+
+
 def pack(words: Words, width: int) -> NDArray[Any]:
     """Return the words as they are sent."""
     packed = np.empty(words.size, _PACKED[width])
@@ -122,7 +127,7 @@ class Encoder:
         It has a packed word for each value, in the order of the base's file. Both files are complete.
         """
         size = self._grid.width // 8
-        packed = np.empty(count_values(self._layout) * size, np.uint8)
+        packed = np.empty(count_bytes(self._layout, self._grid.width), np.uint8)
         end = 0
         for tensor in self._layout.tensors:
             dtype = dtype_of(tensor)
@@ -141,10 +146,7 @@ class Encoder:
 
     def _terms(self, tensor: Tensor, dtype: Dtype, old: Raw, new: Raw) -> Words | Rejected:
         is_float = dtype.kind is DtypeKind.FLOAT
-        before, change = (reduce(np.add, dtype.doubles(values)) for values in (old, new))
-        with np.errstate(invalid="ignore", over="ignore"):
-            change -= before
-        change[old == new] = 0.0  # what is not finite may stay as it is in the base
+        change = dtype.subtract(new, old)
         largest = float(np.maximum(change.max(), -change.min()))
         if not math.isfinite(largest):
             return Rejected(Rejection.NON_FINITE, f"tensor {tensor.name!r} has NaN or infinity")
@@ -175,7 +177,7 @@ class WordValidator:
     """
 
     def __init__(self, layout: Layout, width: int, size_bytes: int) -> None:
-        expected = count_values(layout) * width // 8
+        expected = count_bytes(layout, width)
         detail = f"the upload has {size_bytes} bytes, expected {expected}: {width} bits for each value of the base"
         self._result = Checked(layout, ()) if size_bytes == expected else Rejected(Rejection.LENGTH, detail)
 

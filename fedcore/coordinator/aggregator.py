@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace
 from fedcore.aggregation.differences import Comparison, compare_updates
-from fedcore.aggregation.fixed_point import count_values
+from fedcore.aggregation.fixed_point import count_bytes
 from fedcore.aggregation.model_file import has_dtype, write_widened
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.file_fingerprint import hash_file
@@ -122,7 +122,7 @@ class Aggregator:
         """Return the greatest length of an update in the open round, and what sets it; see `Algorithm.size_limit`."""
         assert self.base is not None
         if (grid := self._workspace.grid) is not None:
-            return count_values(self.base.layout) * grid.width // 8, "the job's grid"
+            return count_bytes(self.base.layout, grid.width), "the job's grid"
         return self._algorithm.size_limit(self.base.layout, self._parameters)
 
     def merge(self, upload: Upload, worker: str, samples: int, index: int) -> None:
