@@ -105,8 +105,16 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param(
             {"workers.data": [{"indexes": "0", "volume": {"hostPath": {"path": "/"}}, "mountPath": "/d"}]}, "hostPath", id="host path"
         ),
-        pytest.param({"aggregation": {"algorithm": "sum", "maxNorm": 1}}, "have no meaning", id="a norm without a base"),
-        pytest.param({"aggregation": {"algorithm": "sum", "clipNorm": 1}}, "have no meaning", id="clipping without a base"),
+        pytest.param(
+            {"aggregation": {"algorithm": "sum", "maxNorm": 1}},
+            "maxNorm, clipNorm and compareUpdates have no meaning",
+            id="a norm without a base",
+        ),
+        pytest.param(
+            {"aggregation": {"algorithm": "sum", "clipNorm": 1}},
+            "maxNorm, clipNorm and compareUpdates have no meaning",
+            id="clipping without a base",
+        ),
         pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
         pytest.param({"aggregation.compareUpdates": True, "transport.upload": "fixed40"}, "with a grid", id="comparing words"),
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),

@@ -40,6 +40,15 @@ def test_masked_run_has_the_same_bytes(runs, plain):
     assert uploaded == {50_000 * 5}
 
 
+@pytest.mark.timeout(180)
+def test_eight_workers(runs):
+    more = {"spec.workers.replicas": 8, "spec.rounds": 2}
+    plain, masked = (runs.run(fields | more, run_dir=runs.folder / name) for name, fields in (("plain", GRID), ("masked", MASKED)))
+    assert plain.exit_code == masked.exit_code == 0, masked.stderr
+    assert masked.model == plain.model
+    assert {row["accepted"] for row in masked.rounds} == {"8"}
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [4, 8, 40])
 def test_workers_and_coordinator_killed_at_each_step(runs, workers):
