@@ -202,9 +202,10 @@ def status_of(sock):
 def test_five_hundred_idle_connections_and_a_slow_sender_starve_nobody(coordinator, open_round):
     prompt, slow_worker = coordinator.workers
     with contextlib.ExitStack() as stack:
-        idle = [stack.enter_context(coordinator.connect()) for _ in range(500)]
-        for sock in idle:
-            sock.sendall(b"POST /RPC2 HTTP/1.1\r\n")
+        idle = []
+        for _ in range(500):
+            idle.append(stack.enter_context(coordinator.connect()))
+            idle[-1].sendall(b"POST /RPC2 HTTP/1.1\r\n")  # at once: one that has said nothing by its deadline is closed without an answer
         slow = stack.enter_context(coordinator.connect())
         slow.sendall(
             f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {slow_worker.session}\r\nFedcore-Base: {open_round}\r\n"
