@@ -580,7 +580,8 @@ class Engine:
         alike = self._failures.alike(failure)
         replicas = self.spec.workers.replicas
         # A task that has worked before may work again after a restart; an update is made from the same weights with the same seed again.
-        delivered = (current is not None and current.accepted > 0) or (failure.reason is EndReason.TASK_FAILED and bool(self.version))
+        arrived = self.sum.uploaded if self.sum is not None else current.counted if current is not None else ()
+        delivered = bool(arrived) or (failure.reason is EndReason.TASK_FAILED and bool(self.version))
         if self.end is None and not delivered and alike > replicas - self.required and self._failures.is_repeated(failure):
             self._fail(failure.reason, failure.describe(alike, replicas), now)
 
@@ -840,12 +841,14 @@ class Engine:
         progress = masked.progress([worker.index for worker in self.members.live()], self.required, in_time=in_time)
         if overdue and progress is SumProgress.WAITS:
             self._miss_deadline(current.number, len(masked.uploaded), now)
-            progress = progress if masked.counted else SumProgress.NEEDS_NEW_KEYS
+            if not masked.counted:
+                masked.unable += masked.missing
+                progress = SumProgress.NEEDS_NEW_KEYS
         match progress:
             case SumProgress.WAITS:
                 return False
             case SumProgress.NEEDS_NEW_KEYS:
-                self._collect_again(current, now)
+                self._collect_again(current, masked, now)
             case SumProgress.IS_COMPLETE:
                 self._hold_sum(current, masked)
             case SumProgress.IS_OPEN:
@@ -855,9 +858,11 @@ class Engine:
                 self._finish(EndReason.QUORUM_UNREACHABLE, f"the masked sum of round {current.number} cannot be opened: {lost}", now)
         return True
 
-    def _collect_again(self, current: Round, now: float) -> None:
+    def _collect_again(self, current: Round, masked: MaskedSum, now: float) -> None:
         """Ask for new keys. Workers that have trained send them at once."""
         current.begin_again()
+        for index in masked.unable:  # or one member could repeat this without end
+            current.participants[index].reject()
         self.sum = None
         self._out.append(msg.ForgetUpdates())
         self._enter(Stage.OPEN, now)
@@ -1237,7 +1242,8 @@ class Engine:
             if participant is not None and participant.answered is None:
                 participant.reject()
         self._record_update(worker, round_number, Result.REJECTED, now, size_bytes=size_bytes, reason=reason, detail=detail, report=report)
-        if participant is not None and participant.answered is Answered.EXHAUSTED:
+        left_sum = self.sum is not None and round_number == self.current_round and self.sum.reject_upload(worker.index)
+        if left_sum or (participant is not None and participant.answered is Answered.EXHAUSTED):
             self._note_failure(worker, Failure.of_update(reason, detail), now)
 
     def _record_update(

@@ -112,6 +112,13 @@ class MaskedSum:
         """Note that the masked update of a member is in the sum."""
         self.uploaded.append(index)
 
+    def reject_upload(self, index: int) -> bool:
+        """Wait no longer for a member whose masked update was rejected; return whether it was waited for."""
+        awaited = self.step is SumStep.UPLOAD and index in self.missing
+        if awaited:
+            self.unable.append(index)
+        return awaited
+
     def fix(self) -> None:
         """Fix the list of the members that count."""
         self.counted = tuple(sorted(self.uploaded))

@@ -8,7 +8,7 @@ import pytest
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState, HeldSum
 from fedcore.engine.engine import Stage
-from fedcore.engine.reasons import EndReason
+from fedcore.engine.reasons import EndReason, Rejection
 from fedcore.events import UpdateReceived
 from fedcore.secure_aggregation.opening import open_masks
 from fedcore.wire.protocol import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
@@ -200,3 +200,24 @@ def test_more_samples_than_the_grid_has_room_for(bottle):
     assert job.register(1).session
     assert "300 samples of all workers; the job allows 250" in job.register(2).message
     assert job.register(1, samples=150).session
+
+
+def reject_upload(job, index):
+    job.bottle.send(msg.RejectUpload(f"s{index}.1", 1, Rejection.LENGTH, "too long", 0))
+
+
+def test_uploads_that_are_always_rejected_end_the_job_by_name(job):
+    job.work_until(SumStep.UPLOAD, range(5))
+    for _ in range(3):
+        reject_upload(job, 0)
+    assert job.bottle.engine.end is None, "one worker is not needed"
+    reject_upload(job, 1)
+    assert job.bottle.engine.end.message == "the updates of 2 of 5 workers were rejected: length: too long"
+
+
+def test_a_member_cannot_make_the_others_begin_again_for_ever(job):
+    for _ in range(2):
+        job.work_until(SumStep.SHARE, range(5))
+        job.answer(4, SumAnswer(unable=True))
+    finish(job, range(5))
+    job.assert_opened(range(4))

@@ -206,6 +206,9 @@ def test_five_hundred_idle_connections_and_a_slow_sender_starve_nobody(coordinat
         for _ in range(500):
             idle.append(stack.enter_context(coordinator.connect()))
             idle[-1].sendall(b"POST /RPC2 HTTP/1.1\r\n")  # at once: one that has said nothing by its deadline is closed without an answer
+            if len(idle) % 50 == 0:  # the handshakes may take longer than a worker may be silent
+                for worker in coordinator.workers:
+                    worker.rpc.fedcore.status(worker.session)
         slow = stack.enter_context(coordinator.connect())
         slow.sendall(
             f"PUT /v1/uploads/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {slow_worker.session}\r\nFedcore-Base: {open_round}\r\n"
