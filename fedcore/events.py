@@ -292,6 +292,8 @@ class QuorumRegained(Event):
 class UpdateCompared(Event):
     """An accepted update was compared with the others of its round (``aggregation.compareUpdates``)."""
 
+    omitted_if_none = frozenset({"cell"})
+
     event: Literal["update_compared"] = "update_compared"
     round: int
     worker: str
@@ -299,6 +301,8 @@ class UpdateCompared(Event):
     """L2 norm of its difference to the base, over all trained tensors."""
     cosine: float | None = None
     """Cosine similarity of that difference and the mean of the others, from -1 to 1. Null if one of the two is zero."""
+    cell: int | None = None
+    """With secure aggregation: the worker's cell. Both numbers are then those of the cell's mean."""
 
 
 class RoundClosed(Event):

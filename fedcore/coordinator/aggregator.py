@@ -16,12 +16,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace
-from fedcore.aggregation.differences import Comparison, compare_updates
+from fedcore.aggregation.differences import Comparison, WordSum, compare_sums, compare_updates
 from fedcore.aggregation.fixed_point import count_bytes
 from fedcore.aggregation.model_file import has_dtype, write_widened
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.file_fingerprint import hash_file
-from fedcore.secure_aggregation.opening import open_masks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -143,8 +142,9 @@ class Aggregator:
     async def _begin_again(self, merging: asyncio.Task[None] | None, forgotten: Sequence[Upload]) -> None:
         if merging is not None:
             await merging
-        for upload in forgotten:
+        for upload in (*forgotten, *(upload for upload, _ in self._kept)):
             self._release(upload)
+        self._kept.clear()
         assert self._stored is not None
         self.begin(self._stored)
         await self._merge_waiting()
@@ -264,18 +264,31 @@ class Aggregator:
             return calls[0]  # the caller runs it when it waits; a thread would take longer
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
+    def _compare(self, updates: list[UpdateFile], masked: MaskedSum | None) -> list[Comparison]:
+        assert self.base is not None
+        if self._workspace.grid is None:
+            return compare_updates(self.base, updates)
+        if not updates:  # after a restart there is only their sum
+            return []
+        at = {update.index: update for update in updates}
+        if masked is None:
+            sums = [WordSum([at[index]]) for index in sorted(at)]
+        else:
+            sums = [WordSum([at[i] for i in part.among(at)], masked.open_masks(part).apply, part.cell.number) for part in masked.parts]
+        return compare_sums(self.base.layout, self._workspace.grid, sums)
+
     def _write(
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None], masked: MaskedSum | None
     ) -> WrittenVersion:
         assert self._aggregation is not None
         if masked is not None:
             assert self._workspace.words is not None
-            open_masks(masked.cohort, masked.counted, masked.shares).apply(self._workspace.words)
+            for part in masked.parts:
+                masked.open_masks(part).apply(self._workspace.words)
         aggregation = self._aggregation
         waited = self._versions.waited_s
         began = summed = time.monotonic()
-        assert self.base is not None
-        compared = compare_updates(self.base, [*(update for _, update in self._kept), *last]) if self._compares else []
+        compared = self._compare([*(update for _, update in self._kept), *last], masked) if self._compares else []
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed

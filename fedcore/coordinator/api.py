@@ -19,6 +19,7 @@ from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload
 from fedcore.engine import messages as msg
+from fedcore.engine.engine import Stage
 from fedcore.engine.reasons import Rejection, Result
 from fedcore.log import log_event, log_repeated
 from fedcore.offers import Offer, SiteReport, sign_offers
@@ -366,19 +367,23 @@ class Api:
         """Check signatures, so that a worker that is broken or hostile does not make the others refuse the sum."""
         engine = self._runtime.engine
         worker = engine.members.find(session)
-        if isinstance(worker, msg.Fault) or not engine.round_open:
+        if isinstance(worker, msg.Fault) or not (engine.round_open or engine.stage is Stage.MEASURING):
             return True  # the engine refuses the answer
         if answer.offer is not None:
             offer = answer.offer
             return offer.index == worker.index and is_signed(offer.signer, offer.signature, offer.text(engine.sum_context))
-        if answer.signature is not None and engine.sum is not None and (member := engine.sum.cohort.by_index.get(worker.index)) is not None:
-            return is_signed(member.signer, answer.signature, engine.sum.cohort.counted_text(engine.sum.counted))
+        if answer.signature is not None and engine.sum is not None and (part := engine.sum.part_of(worker.index)) is not None:
+            return is_signed(
+                part.cohort.by_index[worker.index].signer, answer.signature, part.cohort.counted_text(part.among(engine.sum.counted))
+            )
         return True
 
     def _check_report(self, session: str, report: UpdateReport, upload: Upload | None, round_number: int) -> tuple[Rejection | None, str]:
         """Make the checks that need both the body and the report, or return which one the worker has made."""
         if report.rejection is not None:
             return report.rejection, report.detail
+        if report.sum is not None and self._runtime.engine.spec.masking is None:
+            return Rejection.HEADER, "it is for a masked sum, and the job has none"
         if report.sum is not None and not self._is_signed(session, report.sum):
             return Rejection.HEADER, "it is not signed with the key of this worker for the open round and its base"
         if not report.upload or (round_number == 0 and upload is not None):

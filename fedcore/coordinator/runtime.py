@@ -255,8 +255,8 @@ class Runtime:
         stored = written.stored
         self.uploads.drop_older(stored.version + 1)
         if self.engine.end is None:
-            for worker, norm, cosine in written.compared:
-                self._record(UpdateCompared(round=stored.version, worker=worker, norm=norm, cosine=cosine))
+            for compared in written.compared:
+                self._record(UpdateCompared(round=stored.version, **compared._asdict()))
         seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
         self.handle(msg.VersionWritten(stored.version, stored.base, stored.size_bytes, *seconds, written.sha256))
 

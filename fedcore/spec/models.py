@@ -20,8 +20,9 @@ from pydantic_core import PydanticCustomError
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.fixed_point import declare_grid
-from fedcore.engine.quorum import asked, opening_threshold, required
+from fedcore.engine.quorum import asked, required
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
+from fedcore.secure_aggregation.cells import Cell, make_cells
 from fedcore.spec.indexes import parse_indexes
 from fedcore.wire.protocol import MAX_EPSILON, Masking, PrivacyPlan
 
@@ -274,9 +275,11 @@ class Workers(Model):
     max_restarts_per_worker: int = Field(3, ge=0, le=100)
     """Number of times a worker is restarted after failures. Disruptions, such as an eviction or a lost node, do not count."""
 
-    def organisation(self, index: int) -> str:
-        """Return the name of a worker's site, or its own if it has none."""
-        return next((site.name for site in self.sites if index in site.places), f"worker-{index}")
+    @property
+    def organisations(self) -> list[str]:
+        """Name of each worker's organisation. Beside sites, the job's own workers are one; without sites, each stands for one."""
+        named = {index: site.name for site in self.sites for index in site.places}
+        return [named.get(index, "the organiser" if self.sites else f"worker-{index}") for index in range(self.replicas)]
 
     @property
     def site_keys(self) -> dict[int, str]:
@@ -565,7 +568,7 @@ class SecureAggregation(Model):
     """``required``: no update is sent without masks. Needs a grid (``transport.upload``)."""
     colluding: int = Field(1, ge=0, le=100)
     """Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
-    before a sum can be opened. A worker without a site counts as an organisation."""
+    before a sum can be opened. In a job without sites, each worker is one."""
     minimum_cohort: int = Field(3, ge=3, le=1000)
     """Fewest organisations in a sum. Of a sum of two, each would know the other's update."""
 
@@ -623,6 +626,9 @@ def _unchanged(path: str) -> str:
     return f"has(self.{path}) == has(oldSelf.{path}) && (!has(self.{path}) || self.{path} == oldSelf.{path})"
 
 
+_OR_OFF = ', or set security.secureAggregation.mode to "off", with which the coordinator sees each update'
+
+
 class Spec(Model):
     """What to train, with which workers, and when to stop."""
 
@@ -643,10 +649,6 @@ class Spec(Model):
             rule(
                 "!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)",
                 "clipNorm and compareUpdates cannot be used with simulated clients",
-            ),
-            rule(
-                "!(self.aggregation.compareUpdates && self.transport.upload.startsWith('fixed'))",
-                "compareUpdates cannot be used with a grid",
             ),
             rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
@@ -735,8 +737,6 @@ class Spec(Model):
         clip, most = self.aggregation.clip_norm, self.aggregation.max_norm
         if self.compression is not None and clip is not None and most is not None and most < 1.2 * clip:
             raise broken(("aggregation.maxNorm", f"{self.compression} rounds updates after their clipping; allow 1.2 times clipNorm"))
-        if self.grid is not None and self.aggregation.compare_updates:
-            raise broken(("aggregation.compareUpdates", "cannot be used with a grid, of which the coordinator reads only the sum"))
         if self.grid is not None and algorithm not in _WITH_GRID:
             text = f"{algorithm} needs more than the sum of all changes; set it to weights, or use fedavg"
             raise broken(("transport.upload", text))
@@ -748,6 +748,12 @@ class Spec(Model):
         secure = self.security.secure_aggregation
         return None if secure.mode == "off" else Masking(minimum_cohort=secure.minimum_cohort, colluding=secure.colluding)
 
+    @property
+    def cells(self) -> list[Cell]:
+        """The groups of workers that mask their updates together; none if updates are not masked."""
+        masking = self.masking
+        return [] if masking is None else make_cells(self.workers.organisations, masking.colluding, masking.minimum_cohort)
+
     @model_validator(mode="after")
     def _sums_can_be_opened(self) -> Self:
         if self.masking is None:
@@ -756,14 +762,16 @@ class Spec(Model):
             raise broken(("transport.upload", "masks need integers; set it to fixed40, or secureAggregation.mode to off"))
         if self.quorum.workers_per_round is not None:
             raise broken(("quorum.workersPerRound", "cannot be used with secureAggregation, whose sums need most of the workers"))
-        replicas, enough = self.workers.replicas, required(self.quorum, self.workers.replicas)
-        organisations = [self.workers.organisation(index) for index in range(replicas)]
-        least = opening_threshold(replicas, organisations, self.masking.colluding)
-        if enough < least:
-            text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent"
-            raise broken(("security.secureAggregation", text))
-        if len(set(organisations)) < self.masking.minimum_cohort:
-            text = f"{len(set(organisations))} organisations take part; minimumCohort is {self.masking.minimum_cohort}"
+        replicas, enough, cells = self.workers.replicas, required(self.quorum, self.workers.replicas), self.cells
+        for cell in cells:
+            if (count := len(set(cell.organisations.values()))) < cell.minimum_cohort:
+                where = "the job" if len(cells) == 1 else f"the cell of workers {cell.number}, {cell.number + len(cells)}, ..."
+                text = f"masks need {cell.minimum_cohort} organisations, and {where} has {count}; add sites{_OR_OFF}"
+                raise broken(("security.secureAggregation", text))
+            if cell.threshold > len(cell.organisations):
+                raise broken(("security.secureAggregation.colluding", f"all {count} organisations of a sum would collude; lower it"))
+        if enough < (least := sum(cell.threshold for cell in cells)):
+            text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent{_OR_OFF}"
             raise broken(("security.secureAggregation", text))
         return self
 

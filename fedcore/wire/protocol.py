@@ -14,7 +14,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstr
 
 from fedcore.engine.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
 from fedcore.privacy import LEAST_DELTA, MOST_DELTA
-from fedcore.secure_aggregation.cohort import KeyOffer, SumCohort  # noqa: TC001 - as above
+from fedcore.secure_aggregation.cohort import Hex, KeyOffer, SumCohort  # noqa: TC001 - as above
 
 PROTOCOL = "1"
 RPC_PATH = "/RPC2"
@@ -241,6 +241,9 @@ class WorkOrder(Message):
     deadline_seconds: float
 
 
+_MetricName = Annotated[str, StringConstraints(max_length=1024)]
+
+
 class SumStep(StrEnum):
     """What a member of a masked sum does next."""
 
@@ -262,18 +265,24 @@ class SumOrder(Message):
     """For ``agree`` and ``open``: members whose updates are in the sum."""
     signatures: dict[int, str] = Field(default_factory=dict)
     """For ``open``: signatures of this list, by index."""
+    holders: dict[str, tuple[int, ...]] = Field(default_factory=dict)
+    """For ``share``: the members that add up each metric (`fedcore.secure_aggregation.metrics`)."""
 
 
 class SumAnswer(Message):
-    """The part of an `UpdateReport` that a masked sum needs. One member is set."""
+    """The part of an `UpdateReport` that a masked sum needs."""
 
     offer: KeyOffer | None = None
-    """Sent when the worker has trained, instead of weights."""
+    """Sent when the worker has trained, instead of weights, or has evaluated, instead of metrics."""
+    metric_weights: dict[_MetricName, Annotated[int, Field(ge=1, lt=2**53)]] = Field(default_factory=dict, max_length=MAX_METRICS + 1)
+    """Sent with the offer: the samples behind each metric that the worker has, and behind its loss."""
+    metrics: dict[_MetricName, Hex] = Field(default_factory=dict, max_length=MAX_METRICS + 1)
+    """Sent with the boxes: their masked words."""
     cohort: str = ""
     """Sent with a masked upload: the digest of the members for whom it is masked."""
     boxes: dict[int, str] | None = None
     signature: str | None = None
-    shares: dict[int, str] | None = None
+    shares: dict[int, Hex] | None = None
     unable: bool = False
     """The worker was restarted, and has lost what it needs."""
 

@@ -198,14 +198,26 @@ class WorkerLoop:
         session = self._session.id
         with self._heartbeat.activity(order.round) as activity:
             if order.kind is TaskKind.EVALUATE:
-                report = runner.evaluate(order, WeightsFile(self._session.download(order.base, self._take_buffer())))
+                report = self._evaluate(order, runner, WeightsFile(self._session.download(order.base, self._take_buffer())))
             elif self._finished is not None and self._finished.base == order.base.id:
                 report = self._finished
             else:
                 report = self._finished = runner.finish(order, WeightsFile(self._session.download(order.base, self._take_buffer())))
         # With a new session the coordinator was restarted: it has the version evaluated first, and would take this for the answer.
         if not activity.superseded.is_set() and (order.kind is TaskKind.EVALUATE or self._session.id == session):
-            self._session.submit(order.round, self._policy.release(report, version=order.round))
+            self._session.submit(order.round, self._release(report, version=order.round))
+
+    def _evaluate(self, order: TaskOrder, runner: TaskRunner | ClientRunner, file: WeightsFile) -> UpdateReport:
+        if self._masked is None:
+            return runner.evaluate(order, file)
+        offer = self._masked.offer(order.round + 1, hashlib.sha256(file.body).hexdigest())  # first: the task may change the file
+        return runner.evaluate(order, file).model_copy(update={"sum": SumAnswer(offer=offer)})
+
+    def _release(self, report: UpdateReport, body: memoryview | None = None, **where: int) -> UpdateReport:
+        """Return what may leave the worker of a report as it is."""
+        if self._masked is None:
+            return self._policy.release(report, body, **where)
+        return self._masked.withhold_metrics(self._policy.release(report, body, **where, metrics_masked=True))
 
     def _update(self, order: TaskOrder, runner: TaskRunner | ClientRunner) -> None:
         """Make the update and deliver it. If the coordinator asks again for the last one, deliver it again without training."""
@@ -240,7 +252,7 @@ class WorkerLoop:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
                 if report is not None and report.declined:
-                    self._session.submit(order.round, self._policy.release(report, declined_round=order.round))
+                    self._session.submit(order.round, self._release(report, declined_round=order.round))
                     return None
                 if report is not None and not activity.superseded.is_set():
                     changes = self._encode(order.round, file, base, report.samples)
@@ -302,7 +314,7 @@ class WorkerLoop:
     def _deliver(self, update: _Update) -> None:
         began, body = time.monotonic(), update.body
         with self._heartbeat.activity(None):
-            report = self._policy.release(update.report, body, round=update.round)
+            report = self._release(update.report, body, round=update.round)
             compression = self._packer.kind if self._packer is not None and update.changes is not None else ""
             uploaded = None if body is None else self._session.upload(update.round, update.base_id, body, report, compression)
         upload_seconds = time.monotonic() - began

@@ -116,7 +116,6 @@ def test_defaults_are_those_of_the_models(fresh):
             id="clipping without a base",
         ),
         pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
-        pytest.param({"aggregation.compareUpdates": True, "transport.upload": "fixed40"}, "with a grid", id="comparing words"),
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),
     ],
 )

@@ -289,13 +289,6 @@ def test_what_is_no_entrypoint(entrypoint):
             "2 is above maxNorm (1), so each clipped update would be rejected",
             id="clipping too little",
         ),
-        pytest.param(
-            {"aggregation": {"compareUpdates": True}, "transport": {"upload": "fixed40"}},
-            "spec",
-            "aggregation.compareUpdates",
-            "cannot be used with a grid, of which the coordinator reads only the sum",
-            id="comparing words",
-        ),
     ],
 )
 def test_rules_over_several_fields_name_the_one_to_look_at(changes, where, at, text):

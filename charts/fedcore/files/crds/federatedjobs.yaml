@@ -662,7 +662,7 @@ spec:
                       colluding:
                         description: 'Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
 
-                          before a sum can be opened. A worker without a site counts as an organisation.'
+                          before a sum can be opened. In a job without sites, each worker is one.'
                         type: integer
                         minimum: 0
                         maximum: 100
@@ -725,8 +725,6 @@ spec:
               rule: '!(has(self.privacy) && has(self.simulation))'
             - message: clipNorm and compareUpdates cannot be used with simulated clients
               rule: '!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)'
-            - message: compareUpdates cannot be used with a grid
-              rule: '!(self.aggregation.compareUpdates && self.transport.upload.startsWith(''fixed''))'
             - message: managedBy is immutable
               rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
             - message: quorum.workersPerRound is not for simulated clients; use simulation.clientsPerRound
