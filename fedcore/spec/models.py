@@ -476,11 +476,11 @@ class Aggregation(Model):
 class Transport(Model):
     """How workers send their updates."""
 
-    upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = "weights"
+    upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = Field("weights", json_schema_extra=_DEPENDS)
     """``weights``: the new weights, as they are. ``bfloat16`` and ``int8``: what has changed, in half or a quarter of the bytes of float32.
     What rounding takes away comes with the worker's next update. ``fixed32``, ``fixed40`` and ``fixed64``: what has changed, times the
     worker's samples, as integers of so many bits on one grid for all workers. ``fixed40`` is finer than float32 for most models. Only for
-    algorithms that start from the mean of the updates."""
+    algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks."""
     max_change: float = Field(16.0, gt=0, le=1e9)
     """With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
     this is, the finer is the grid."""
@@ -564,8 +564,8 @@ class MetricsSpec(Model):
 class SecureAggregation(Model):
     """Masks on the updates, so that the coordinator learns only their sum."""
 
-    mode: Literal["off", "required"] = "off"
-    """``required``: no update is sent without masks. Needs a grid (``transport.upload``)."""
+    mode: Literal["off", "required"] | None = None
+    """``required``: no update is sent without masks. If unset, that holds in a job with sites."""
     colluding: int = Field(1, ge=0, le=100)
     """Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
     before a sum can be opened. In a job without sites, each worker is one."""
@@ -579,7 +579,7 @@ class Security(Model):
     tls: bool = True
     """Use TLS on a cluster. ``fedcore run`` uses it only if the job file sets this to true."""
     secure_aggregation: SecureAggregation = SecureAggregation()
-    """Masks on the updates, so that the coordinator learns only their sum."""
+    """Let the coordinator learn only the sum of the updates."""
 
 
 class Privacy(Model):
@@ -626,6 +626,7 @@ def _unchanged(path: str) -> str:
     return f"has(self.{path}) == has(oldSelf.{path}) && (!has(self.{path}) || self.{path} == oldSelf.{path})"
 
 
+_MODE = "self.security.secureAggregation.mode"
 _OR_OFF = ', or set security.secureAggregation.mode to "off", with which the coordinator sees each update'
 
 
@@ -636,14 +637,19 @@ class Spec(Model):
         json_schema_extra=rules(
             rule("self.quorum.minWorkers <= self.workers.replicas", "quorum.minWorkers must not be greater than workers.replicas"),
             rule(
-                "self.security.secureAggregation.mode == 'off'"
-                " || (self.transport.upload.startsWith('fixed') && !has(self.quorum.workersPerRound))",
+                f"(has({_MODE}) ? {_MODE} == 'off' : size(self.workers.sites) == 0)"
+                " || (!has(self.transport.upload) || self.transport.upload.startsWith('fixed')) && !has(self.quorum.workersPerRound)",
                 "with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset",
             ),
             rule(
-                f"self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in {_WITH_NORM}"
+                "!has(self.transport.upload) || self.transport.upload == 'weights'"
+                f" || (!has(self.simulation) && self.aggregation.algorithm in {_WITH_NORM}"
                 f" && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in {_WITH_GRID}))",
                 "this transport.upload has no meaning with simulated clients or this algorithm; use weights",
+            ),
+            rule(
+                f"has({_MODE}) || !(size(self.workers.sites) in [1, 2])",
+                'with fewer than 3 sites, set security.secureAggregation.mode: "off"',
             ),
             rule("!(has(self.privacy) && has(self.simulation))", "privacy cannot be used with simulated clients"),
             rule(
@@ -726,6 +732,31 @@ class Spec(Model):
         return upload if upload in ("bfloat16", "int8") else None
 
     @model_validator(mode="after")
+    def _mask_for_sites(self) -> Self:
+        """Give sites masks, and masks a grid, unless the job says otherwise. The validators below see the result."""
+        secure, sites = self.security.secure_aggregation, self.workers.sites
+        defaults: dict[str, Model] = {}
+        if secure.mode is None and sites:
+            if len(sites) < 3:
+                raise broken(("workers.sites", f"fewer than 3 sites cannot hide each other's updates; add sites{_OR_OFF}"))
+            secure = secure.model_copy(update={"mode": "required"})
+            defaults["security"] = self.security.model_copy(update={"secure_aggregation": secure})
+        if secure.mode != "required":
+            return self
+        excluded = {
+            "aggregation.algorithm": self.aggregation.algorithm not in _WITH_GRID,
+            "aggregation.maxShare": self.aggregation.max_share,
+            "quorum.workersPerRound": self.quorum.workers_per_round,
+            "simulation": self.simulation,
+            "transport.upload": "upload" in self.transport.model_fields_set and self.grid is None,
+        }
+        if any(excluded.values()):
+            raise broken(*((path, f"cannot be used with masked updates; remove it{_OR_OFF}") for path, used in excluded.items() if used))
+        if self.grid is None:
+            defaults["transport"] = self.transport.model_copy(update={"upload": "fixed40"})
+        return self.model_copy(update=defaults)
+
+    @model_validator(mode="after")
     def _transport_has_a_meaning(self) -> Self:
         algorithm = self.aggregation.algorithm
         if self.transport.upload != "weights" and self.simulation is not None:
@@ -746,7 +777,7 @@ class Spec(Model):
     def masking(self) -> Masking | None:
         """The job's demands on masked sums; None if updates are not masked."""
         secure = self.security.secure_aggregation
-        return None if secure.mode == "off" else Masking(minimum_cohort=secure.minimum_cohort, colluding=secure.colluding)
+        return None if secure.mode != "required" else Masking(minimum_cohort=secure.minimum_cohort, colluding=secure.colluding)
 
     @property
     def cells(self) -> list[Cell]:
@@ -758,10 +789,6 @@ class Spec(Model):
     def _sums_can_be_opened(self) -> Self:
         if self.masking is None:
             return self
-        if self.grid is None:
-            raise broken(("transport.upload", "masks need integers; set it to fixed40, or secureAggregation.mode to off"))
-        if self.quorum.workers_per_round is not None:
-            raise broken(("quorum.workersPerRound", "cannot be used with secureAggregation, whose sums need most of the workers"))
         replicas, enough, cells = self.workers.replicas, required(self.quorum, self.workers.replicas), self.cells
         for cell in cells:
             if (count := len(set(cell.organisations.values()))) < cell.minimum_cohort:
@@ -874,6 +901,11 @@ class FederatedJob(Model):
             rule(
                 f"{_NOT_STARTED} || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
                 "workers.replicas is immutable once a job with simulated clients has started",
+            ),
+            rule(
+                f"{_NOT_STARTED} || has(self.spec.security.secureAggregation.mode)"
+                " || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)",
+                "these sites would turn masks on or off in a job that has started",
             ),
             rule(
                 f"{_NOT_STARTED} || ({_NOT_ACCEPTED}) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)",

@@ -453,7 +453,6 @@ spec:
                 description: How workers send their updates.
                 type: object
                 default:
-                  upload: weights
                   maxChange: 16.0
                   maxSamples: 1000000
                 properties:
@@ -464,7 +463,7 @@ spec:
 
                       worker''s samples, as integers of so many bits on one grid for all workers. ``fixed40`` is finer than float32 for most models. Only for
 
-                      algorithms that start from the mean of the updates.'
+                      algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks.'
                     type: string
                     enum:
                     - weights
@@ -473,7 +472,6 @@ spec:
                     - fixed32
                     - fixed40
                     - fixed64
-                    default: weights
                   maxChange:
                     description: 'With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
 
@@ -638,27 +636,24 @@ spec:
                   secureAggregation:
                     colluding: 1
                     minimumCohort: 3
-                    mode: 'off'
                 properties:
                   tls:
                     description: Use TLS on a cluster. ``fedcore run`` uses it only if the job file sets this to true.
                     type: boolean
                     default: true
                   secureAggregation:
-                    description: Masks on the updates, so that the coordinator learns only their sum.
+                    description: Let the coordinator learn only the sum of the updates.
                     type: object
                     default:
-                      mode: 'off'
                       colluding: 1
                       minimumCohort: 3
                     properties:
                       mode:
-                        description: '``required``: no update is sent without masks. Needs a grid (``transport.upload``).'
+                        description: '``required``: no update is sent without masks. If unset, that holds in a job with sites.'
                         type: string
                         enum:
                         - 'off'
                         - required
-                        default: 'off'
                       colluding:
                         description: 'Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
 
@@ -718,9 +713,11 @@ spec:
             - message: quorum.minWorkers must not be greater than workers.replicas
               rule: self.quorum.minWorkers <= self.workers.replicas
             - message: with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset
-              rule: self.security.secureAggregation.mode == 'off' || (self.transport.upload.startsWith('fixed') && !has(self.quorum.workersPerRound))
+              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''off'' : size(self.workers.sites) == 0) || (!has(self.transport.upload) || self.transport.upload.startsWith(''fixed'')) && !has(self.quorum.workersPerRound)'
             - message: this transport.upload has no meaning with simulated clients or this algorithm; use weights
-              rule: self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi', 'trimmedmean'] && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi']))
+              rule: '!has(self.transport.upload) || self.transport.upload == ''weights'' || (!has(self.simulation) && self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean''] && (!self.transport.upload.startsWith(''fixed'') || self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'']))'
+            - message: 'with fewer than 3 sites, set security.secureAggregation.mode: "off"'
+              rule: has(self.security.secureAggregation.mode) || !(size(self.workers.sites) in [1, 2])
             - message: privacy cannot be used with simulated clients
               rule: '!(has(self.privacy) && has(self.simulation))'
             - message: clipNorm and compareUpdates cannot be used with simulated clients
@@ -1233,5 +1230,7 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
         - message: workers.replicas is immutable once a job with simulated clients has started
           rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+        - message: these sites would turn masks on or off in a job that has started
+          rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
           rule: '!has(oldSelf.?status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
