@@ -13,7 +13,7 @@ import pytest
 from safetensors import safe_open
 
 from support import runs as support
-from support.runs import children
+from support.runs import children, hold, release
 
 
 @pytest.fixture
@@ -55,9 +55,10 @@ def test_categories_are_joined_by_index_also_after_the_coordinator_was_killed(ru
     first = 1 + 2 + 3  # categories after round 1, from which round 2 goes on
     assert tensors["categories"].tolist() == [[index, first + number] for index in range(3) for number in range(index + 2)]
 
-    process = runs.start(fields)
+    process = runs.start(fields, *hold(runs.folder, fields["spec.task.entrypoint"], 2))
     runs.wait_for(process, "round_closed", "round=1/2")
     os.kill(children(process)["coordinator"].pid, signal.SIGKILL)
+    release(runs.folder)
     done = runs.finish(process)
     assert (done.exit_code, done.summary["coordinator_restarts"]) == (0, 1), done.stderr
     assert done.model == reference.model

@@ -10,6 +10,8 @@ import signal
 
 import pytest
 
+from support.runs import hold, release
+
 TASK = '''
 """Weights that remember who trained them, in which order, and how often."""
 import os
@@ -148,9 +150,11 @@ def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients):
     expected = model(clients.run(*chosen))
     clients.run_dir.rename(clients.folder / "undisturbed")
     number = random.randrange(1, 40)
+    chosen += (*hold(clients.folder, "clients_task:task", 40),)
     process = clients.start(*chosen[1:], "-v")
     clients.wait_for(process, f"round_opened round={number}")
     os.kill(process.pid, signal.SIGKILL)
+    release(clients.folder)
     process.communicate()
     clients.wait_for_ends(clients.children())
     assert model(clients.run(*chosen)) == expected
