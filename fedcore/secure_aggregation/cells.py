@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
 
 CELL_WORKERS = 32
@@ -44,7 +44,7 @@ class Cell:
     """The declared workers of one cell, and how many of them a sum needs."""
 
     number: int
-    organisations: Mapping[int, str]
+    organisations: dict[int, str]
     """That of each worker, by index."""
     threshold: int
     minimum_cohort: int

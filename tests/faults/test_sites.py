@@ -275,13 +275,14 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(st
 
 
 def test_a_site_goes_on_after_an_outage_of_its_hub(study, tmp_path):
-    study.restart(study.job.replace("rounds: 3", "rounds: 1000"), resume=False)
+    study.job = study.job.replace('seconds: "0.05"', 'seconds: "2"')
+    study.restart(study.job, resume=False)
     study.site("hospital")
     study.site("bank")
     until(lambda: study.coordinator.events("round_closed"))
-    study.restart(study.job.replace("rounds: 3", "rounds: 1000"))
-    closed = len(study.coordinator.events("round_closed"))
-    until(lambda: len(study.coordinator.events("round_closed")) > closed + 1)
+    study.restart(study.job)
+    assert study.coordinator.process.wait(timeout=60) == 0
+    until(lambda: study.offered("hospital")["state"] == "ended")
 
 
 def test_the_owner_of_a_key_and_the_organiser_learn_that_somebody_else_uses_it(study, tmp_path):

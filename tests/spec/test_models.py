@@ -89,7 +89,7 @@ def test_every_default_is_the_documented_one():
         "ttlSecondsAfterFinished": None,
         "cleanPodPolicy": "Running",
         "metrics": {"perWorker": "auto", "lingerSeconds": 45},
-        "security": {"tls": True, "secureAggregation": {"colluding": 1, "minimumCohort": 3}},
+        "security": {"tls": True, "secureAggregation": {"mode": None, "colluding": 1, "minimumCohort": 3}},
         "privacy": None,
     }
 

@@ -10,8 +10,7 @@ spec:
     listKind: FederatedJobList
     plural: federatedjobs
     singular: federatedjob
-    shortNames:
-    - fj
+    shortNames: [fj]
   scope: Namespaced
   versions:
   - name: v1alpha1
@@ -65,8 +64,7 @@ spec:
       openAPIV3Schema:
         description: Trains one model on the data of several workers, which stays with them.
         type: object
-        required:
-        - spec
+        required: [spec]
         properties:
           apiVersion:
             type: string
@@ -102,8 +100,7 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 512
-                required:
-                - entrypoint
+                required: [entrypoint]
               rounds:
                 description: Number of rounds to train. Can be increased while the job runs.
                 type: integer
@@ -200,8 +197,7 @@ spec:
                           description: Resource requests and limits of the worker's container. If unset, those of ``workers.template`` apply.
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                      required:
-                      - indexes
+                      required: [indexes]
                       x-kubernetes-validations:
                       - message: set claimName or volume, not both
                         rule: '!(has(self.claimName) && has(self.volume))'
@@ -253,9 +249,7 @@ spec:
                           description: Most samples that each of its workers may have. If unset, ``workers.maxSamples`` applies.
                           type: integer
                           minimum: 1
-                      required:
-                      - name
-                      - indexes
+                      required: [name, indexes]
                     x-kubernetes-list-type: atomic
                   maxSamples:
                     description: 'Most samples that a worker may have; one that registers with more is refused. It limits the weight of each worker in the mean, which
@@ -269,8 +263,7 @@ spec:
                     minimum: 0
                     maximum: 100
                     default: 3
-                required:
-                - replicas
+                required: [replicas]
                 x-kubernetes-validations:
                 - message: set stateClaimName or stateClaimTemplate, not both
                   rule: '!(has(self.stateClaimName) && has(self.stateClaimTemplate))'
@@ -333,10 +326,7 @@ spec:
                   policy:
                     description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after one in time. ``deadline``: by measured speed.'
                     type: string
-                    enum:
-                    - aimd
-                    - deadline
-                    - fixed
+                    enum: [aimd, deadline, fixed]
                     default: aimd
                   epochs:
                     description: Passes over a worker's data per round. Fractions are allowed.
@@ -399,15 +389,7 @@ spec:
 
                       The result does not depend on the order of arrival.'
                     type: string
-                    enum:
-                    - fedavg
-                    - fedavgm
-                    - fedadagrad
-                    - fedadam
-                    - fedyogi
-                    - trimmedmean
-                    - sum
-                    - concat
+                    enum: [fedavg, fedavgm, fedadagrad, fedadam, fedyogi, trimmedmean, sum, concat]
                     default: fedavg
                   parameters:
                     description: 'Parameters of the algorithm. ``fedavgm`` has ``learningRate`` (default 1) and ``momentum`` (0.9). The adaptive ones have
@@ -465,13 +447,7 @@ spec:
 
                       algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks.'
                     type: string
-                    enum:
-                    - weights
-                    - bfloat16
-                    - int8
-                    - fixed32
-                    - fixed40
-                    - fixed64
+                    enum: [weights, bfloat16, int8, fixed32, fixed40, fixed64]
                   maxChange:
                     description: 'With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
 
@@ -500,8 +476,7 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 100000
-                required:
-                - clients
+                required: [clients]
               coordinator:
                 description: Pod and checkpoints of the coordinator, which averages the updates.
                 type: object
@@ -602,10 +577,7 @@ spec:
               cleanPodPolicy:
                 description: 'Pods to delete when the job has ended: those that are still running, all, or none.'
                 type: string
-                enum:
-                - Running
-                - All
-                - None
+                enum: [Running, All, None]
                 default: Running
               metrics:
                 description: The coordinator's Prometheus metrics.
@@ -617,10 +589,7 @@ spec:
                   perWorker:
                     description: 'Which workers have metrics of their own. ``auto``: all in a job of up to 200 workers, otherwise 50 of them.'
                     type: string
-                    enum:
-                    - auto
-                    - always
-                    - never
+                    enum: [auto, always, never]
                     default: auto
                   lingerSeconds:
                     description: Time that the coordinator waits for a last scrape after the job has ended.
@@ -651,9 +620,7 @@ spec:
                       mode:
                         description: '``required``: no update is sent without masks. If unset, that holds in a job with sites.'
                         type: string
-                        enum:
-                        - 'off'
-                        - required
+                        enum: ['off', required]
                       colluding:
                         description: 'Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
 
@@ -676,8 +643,7 @@ spec:
                     description: 'What is protected: one training sample of one worker.'
                     type: string
                     default: record
-                    enum:
-                    - record
+                    enum: [record]
                   epsilon:
                     description: Budget of each worker for the whole job; less is more private. The noise follows from it, with rounds, epochs and batch size.
                     type: number
@@ -698,17 +664,13 @@ spec:
                     description: Evaluate versions on the workers' held-out data. These metrics get no noise, so the held-out records are not protected.
                     type: boolean
                     default: false
-                required:
-                - epsilon
+                required: [epsilon]
               managedBy:
                 description: Name of another controller that manages this job. FedCore's operator ignores the job if this is set.
                 type: string
                 minLength: 1
                 maxLength: 63
-            required:
-            - task
-            - rounds
-            - workers
+            required: [task, rounds, workers]
             x-kubernetes-validations:
             - message: quorum.minWorkers must not be greater than workers.replicas
               rule: self.quorum.minWorkers <= self.workers.replicas
@@ -741,15 +703,7 @@ spec:
               phase:
                 description: Summary of the state. The conditions give the reasons.
                 type: string
-                enum:
-                - ''
-                - Pending
-                - Suspended
-                - Starting
-                - Running
-                - Degraded
-                - Succeeded
-                - Failed
+                enum: ['', Pending, Suspended, Starting, Running, Degraded, Succeeded, Failed]
               startTime:
                 description: Time at which the job was started or last resumed.
                 type: string
@@ -774,9 +728,7 @@ spec:
                     description: Image of the workers.
                     type: string
                     maxLength: 512
-                required:
-                - coordinator
-                - worker
+                required: [coordinator, worker]
               attemptBase:
                 description: Attempt of the workers that ``workerIndexes`` does not list.
                 type: integer
@@ -842,9 +794,7 @@ spec:
                         description: Time of the end.
                         type: string
                         format: date-time
-                    required:
-                    - reason
-                    - time
+                    required: [reason, time]
               workers:
                 description: Totals over all workers.
                 type: object
@@ -944,11 +894,8 @@ spec:
                           description: Time of the end.
                           type: string
                           format: date-time
-                      required:
-                      - reason
-                      - time
-                  required:
-                  - index
+                      required: [reason, time]
+                  required: [index]
                 x-kubernetes-list-type: atomic
               quorum:
                 description: Whether there are enough workers.
@@ -1018,9 +965,7 @@ spec:
                           description: Value as a string.
                           type: string
                           maxLength: 32
-                      required:
-                      - name
-                      - value
+                      required: [name, value]
                     x-kubernetes-list-type: atomic
                   metricsVersion:
                     description: Number of the last evaluated version. Version *n* is the model after *n* rounds.
@@ -1054,12 +999,7 @@ spec:
                           description: Number of workers without an accepted update.
                           type: integer
                           minimum: 0
-                      required:
-                      - round
-                      - seconds
-                      - accepted
-                      - required
-                      - late
+                      required: [round, seconds, accepted, required, late]
                     x-kubernetes-list-type: atomic
                   slowestWorkers:
                     description: The three slowest workers.
@@ -1081,10 +1021,7 @@ spec:
                           description: Time between the worker's task and its update.
                           type: string
                           maxLength: 32
-                      required:
-                      - worker
-                      - round
-                      - seconds
+                      required: [worker, round, seconds]
                     x-kubernetes-list-type: atomic
                   observedTime:
                     description: Time of the report.
@@ -1106,9 +1043,7 @@ spec:
                     description: Time of the request.
                     type: string
                     format: date-time
-                required:
-                - reason
-                - since
+                required: [reason, since]
               restarts:
                 description: Number of restarts of the coordinator and the workers.
                 type: integer
@@ -1141,9 +1076,7 @@ spec:
                           description: Value as a string.
                           type: string
                           maxLength: 32
-                      required:
-                      - name
-                      - value
+                      required: [name, value]
                     x-kubernetes-list-type: atomic
                   artifact:
                     description: File with the model, in the run directory.
@@ -1153,8 +1086,7 @@ spec:
                     description: SHA-256 of that file.
                     type: string
                     maxLength: 64
-                required:
-                - reason
+                required: [reason]
               conditions:
                 description: Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed.
                 type: array
@@ -1170,10 +1102,7 @@ spec:
                     status:
                       description: Whether the condition is true.
                       type: string
-                      enum:
-                      - 'True'
-                      - 'False'
-                      - Unknown
+                      enum: ['True', 'False', Unknown]
                     reason:
                       description: Reason for the status, as one word for programs.
                       type: string
@@ -1191,14 +1120,9 @@ spec:
                       description: Generation of the job that the condition is based on.
                       type: integer
                       minimum: 0
-                  required:
-                  - type
-                  - status
-                  - reason
-                  - lastTransitionTime
+                  required: [type, status, reason, lastTransitionTime]
                 x-kubernetes-list-type: map
-                x-kubernetes-list-map-keys:
-                - type
+                x-kubernetes-list-map-keys: [type]
         x-kubernetes-validations:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
