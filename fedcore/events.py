@@ -208,7 +208,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon"})
+    omitted_if_none = frozenset({"detail", "epsilon", "counts_in"})
 
     event: Literal["update"] = "update"
     round: int
@@ -230,6 +230,8 @@ class UpdateReceived(Event):
     """Size of the uploaded file."""
     staleness_rounds: int = 0
     """How many rounds late it came."""
+    counts_in: int | None = None
+    """Round in which a stale update counts all the same, with ``quorum.lateRounds``."""
     base_version: int = 0
     """Version that it was trained from."""
     train_loss: float | None = None

@@ -1,4 +1,4 @@
-"""What updates have changed: how long their differences to the base are, where they point, and how to shorten one.
+"""What updates have changed: how long their differences to the base are, where they point, and how to shorten or move one.
 
 A difference is one vector of all trained floats (`fedcore.aggregation.roles`), as for ``aggregation.maxNorm``.
 """
@@ -110,22 +110,20 @@ def _compare(differences: Iterator[NDArray[np.float64]], samples: Sequence[int])
     return [(_known(norm), _known(cosine)) for norm, cosine in zip(norms, cosines, strict=True)]
 
 
-def clip_update(layout: Layout, base: memoryview, update: memoryview, limit: float) -> float:
+def clip_update(layout: Layout, base: memoryview, update: memoryview, limit: float, own_layout: Layout | None = None) -> float:
     """Scale the difference down in place if its L2 norm is above ``limit``, and return the norm that it had.
 
-    ``base`` and ``update`` are complete files with this layout. The limit holds for the values as they are stored, after rounding. An
-    update whose norm is not finite stays as it is, for the checks that name what is wrong with it.
+    ``base`` and ``update`` are complete files with this layout, or the update with ``own_layout``. The limit holds for the values as they
+    are stored, after rounding. An update whose norm is not finite stays as it is, for the checks that name what is wrong.
 
     References
     ----------
     Sun, Kairouz, Suresh and McMahan, Can You Really Backdoor Federated Learning?, 2019, arXiv:1911.07963: norm clipping.
     """
-    pieces = []
-    for tensor, start, count in _pieces(layout, _PIECE_VALUES):
-        dtype = dtype_of(tensor)
-        offset = layout.header_bytes + tensor.offset + start * dtype.size
-        new, old = (np.frombuffer(file, dtype.unsigned, count, offset) for file in (update, base))
-        pieces.append((dtype, new, old))
+    pieces = [
+        (dtype_of(piece[0]), _view(own_layout or layout, update, *piece), _view(layout, base, *piece))
+        for piece in _pieces(layout, _PIECE_VALUES)
+    ]
 
     def measure(factor: float) -> float:
         changes = (dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in pieces)
@@ -140,6 +138,27 @@ def clip_update(layout: Layout, base: memoryview, update: memoryview, limit: flo
             for dtype, new, old in pieces:
                 new[:] = _scale(dtype, new, old, factor)
     return norm
+
+
+def rebase_update(layout: Layout, update: memoryview, old_base: BaseVersion, new_base: BaseVersion) -> None:
+    """Change a complete file in place, so that it differs from the new base as it did from the old one.
+
+    A value that would not be finite becomes that of the new base. Tensors that are not trained stay as they are.
+
+    References
+    ----------
+    Nguyen et al., Federated Learning with Buffered Asynchronous Aggregation, AISTATS 2022, arXiv:2106.06639: stale differences.
+    """
+    with np.errstate(all="ignore"):
+        for piece in _pieces(new_base.layout, _PIECE_VALUES):
+            dtype, own, new = dtype_of(piece[0]), _view(layout, update, *piece), _read(new_base, *piece)
+            dtype.store(dtype.doubles(new)[0] + dtype.subtract(own, _read(old_base, *piece)), own)
+            np.copyto(own, new, where=~np.isfinite(dtype.doubles(own)[0]))
+
+
+def _view(layout: Layout, file: memoryview, tensor: Tensor, start: int, count: int) -> Raw:
+    dtype, offset = dtype_of(tensor), layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset
+    return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)
 
 
 def _is_trained(layout: Layout, tensor: Tensor) -> bool:

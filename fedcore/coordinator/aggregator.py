@@ -7,16 +7,17 @@ wait are added in the same pass that writes the new version.
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace
-from fedcore.aggregation.differences import Comparison, WordSum, compare_sums, compare_updates
+from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace, check_file
+from fedcore.aggregation.differences import Comparison, WordSum, clip_update, compare_sums, compare_updates, rebase_update
 from fedcore.aggregation.fixed_point import count_bytes
 from fedcore.aggregation.model_file import has_dtype, write_widened
 from fedcore.coordinator.storage.checkpoints import wait_all
@@ -89,6 +90,7 @@ class Aggregator:
         self._algorithm = ALGORITHMS[spec.algorithm]
         self._parameters = spec.parameters
         self._compares = spec.compare_updates
+        self._clip_norm = spec.clip_norm if grid is None else None
         self._versions = versions
         self._release = release
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
@@ -99,6 +101,10 @@ class Aggregator:
         self._stored: StoredVersion | None = None
         self._waiting: list[tuple[Upload, UpdateFile]] = []
         self._kept: list[tuple[Upload, UpdateFile]] = []
+        self._late: list[tuple[Upload, UpdateFile]] = []
+        """Updates for a round that has closed. They are added when the next one does."""
+        self._bases: dict[int, StoredVersion] = {}
+        """By round: the bases of the newest and the one before."""
         self._merging: asyncio.Task[None] | None = None
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
@@ -107,11 +113,18 @@ class Aggregator:
     def begin(self, stored: StoredVersion) -> None:
         """Start the next round from this version."""
         self._stored = stored
+        self._bases = {number: one for number, one in self._bases.items() if number == stored.version} | {stored.version + 1: stored}
         self.base = BaseVersion(stored.checked, _open(stored.path))
         unlimited = self._simulated or self._algorithm.keeps_updates or self._workspace.grid is not None
         self._budget = None if unlimited else MemoryBudget(stored.checked, like_base=self._algorithm.builds_on_base)
         state = None if stored.optimizer is None else StoredFile(stored.optimizer, _open(stored.optimizer_path))
         self._aggregation = self._algorithm.begin(self.base, self._parameters, state, self._workspace)
+
+    def base_of(self, round_number: int) -> BaseVersion:
+        """Return the base of the newest round, or of the one before."""
+        stored = self._bases[round_number]
+        assert self.base is not None
+        return self.base if stored is self._stored else BaseVersion(stored.checked, _open(stored.path))
 
     def refusal(self, upload: Upload) -> str | None:
         """Return why there is no memory for the sums with this update, or None."""
@@ -124,11 +137,11 @@ class Aggregator:
             return count_bytes(self.base.layout, grid.width), "the job's grid"
         return self._algorithm.size_limit(self.base.layout, self._parameters)
 
-    def merge(self, upload: Upload, worker: str, samples: int, index: int) -> None:
+    def merge(self, upload: Upload, worker: str, samples: int, index: int, *, late: bool = False) -> None:
         """Add an update; return at once. If one cannot be added, no later one is, and `close` raises the error."""
         kind = PartialSum if self._simulated else UpdateFile
         update = kind(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
-        self._waiting.append((upload, update))
+        (self._late if late else self._waiting).append((upload, update))
         if self._budget is not None:
             self._budget.add(upload.checked)
         if self._merging is None or (self._merging.done() and self._merging.exception() is None):
@@ -174,13 +187,34 @@ class Aggregator:
         loop = asyncio.get_running_loop()
         while self._waiting:
             batch, self._waiting = self._waiting, []
-            assert self._aggregation is not None
-            await loop.run_in_executor(self._thread, self._aggregation.add, *(update for _, update in batch))
+            await loop.run_in_executor(self._thread, self._add, batch)
             for upload, update in batch:
                 if self._algorithm.keeps_updates or self._compares:
                     self._kept.append((upload, update))
                 else:
                     self._release(upload)
+
+    def _add(self, batch: Sequence[tuple[Upload, UpdateFile]], *, late: bool = False) -> None:
+        assert self._aggregation is not None
+        self._aggregation.add(*(self._adjust(*pair, late=late) for pair in batch))
+
+    def _adjust(self, upload: Upload, update: UpdateFile, *, late: bool = False) -> UpdateFile:
+        """Move a late update to the current base, and clip one that its worker has not clipped. Both happen in its file."""
+        if not late and self._clip_norm is None:
+            return update
+        assert self.base is not None
+        assert self._stored is not None
+        body, layout = upload.file.map(), update.checked.layout
+        if late:
+            rebase_update(layout, body, self.base_of(upload.round), self.base)
+        if self._clip_norm is not None:
+            with self._stored.path.open("rb") as file:
+                base = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            if clip_update(self.base.layout, base, body, self._clip_norm, layout) <= self._clip_norm and not late:
+                return update
+        checked = check_file(update.readinto_at, body.nbytes, any_values=True)  # exact sums need the exponents of the new values
+        assert isinstance(checked, Checked)
+        return replace(update, checked=checked)
 
     def close(
         self, version: int, state: Mapping[str, Any], sync: Callable[[], None], masked: MaskedSum | None = None
@@ -208,11 +242,13 @@ class Aggregator:
             The masks cannot be removed.
         """
         last, self._waiting = self._waiting, []  # now, and not when the coroutine starts: `_merge_waiting` would take them first
-        return self._close(last, version, state, sync, masked)
+        late, self._late = self._late, []
+        return self._close(last, late, version, state, sync, masked)
 
     async def _close(
         self,
         last: Sequence[tuple[Upload, UpdateFile]],
+        late: Sequence[tuple[Upload, UpdateFile]],
         version: int,
         state: Mapping[str, Any],
         sync: Callable[[], None],
@@ -220,9 +256,14 @@ class Aggregator:
     ) -> WrittenVersion:
         if self._merging is not None:
             await self._merging
-        updates = [update for _, update in last]
-        written = await asyncio.get_running_loop().run_in_executor(self._thread, self._write, version, state, updates, sync, masked)
-        for upload, _ in (*self._kept, *last):
+
+        def write() -> WrittenVersion:
+            if late:
+                self._add(late, late=True)
+            return self._write(version, state, [self._adjust(*pair) for pair in last], sync, masked)
+
+        written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
+        for upload, _ in (*self._kept, *last, *late):
             self._release(upload)
         self._kept.clear()
         self.begin(written.stored)

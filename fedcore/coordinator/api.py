@@ -246,7 +246,7 @@ class Api:
             return UploadRefusal(409, UploadReply(result=answer.result, reason=answer.reason))
         spec = runtime.engine.spec
         # The sum of simulated clients has other tensors than the base. It is checked when it is merged.
-        version = None if round_number == 0 or spec.simulation is not None else runtime.aggregator.base
+        version = None if round_number == 0 or spec.simulation is not None else runtime.aggregator.base_of(round_number)
         compression = spec.compression if version is not None and headers.compression else None
         if headers.compression != (compression or ""):
             text = (

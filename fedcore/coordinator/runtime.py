@@ -190,10 +190,10 @@ class Runtime:
                     call.set_result(reply)
             case Event():
                 self._record(effect)
-            case msg.Merge(upload_id, worker, samples, index):
+            case msg.Merge(upload_id, worker, samples, index, late):
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index)
+                self.aggregator.merge(upload, worker, samples, index, late=late)
             case msg.HoldSum(state):
                 self._background(self._hold(state))
             case msg.ForgetUpdates():
@@ -253,7 +253,7 @@ class Runtime:
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
-        self.uploads.drop_older(stored.version + 1)
+        self.uploads.drop_older(stored.version + 1 - self.engine.spec.quorum.late_rounds)
         if self.engine.end is None:
             for compared in written.compared:
                 self._record(UpdateCompared(round=stored.version, **compared._asdict()))

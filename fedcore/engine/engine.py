@@ -186,7 +186,8 @@ class Engine:
         self._failures = Failures()
         self._polls = Polls()
         self._timeouts: list[tuple[float, str]] = []
-        self._last_counted: tuple[int, str, frozenset[int]] = (0, "", frozenset())
+        self._closed: Round | None = None
+        """The round that this coordinator has closed last."""
         self._initializer: int | None = None
         self._declined_init: set[int] = set()
         """Workers that have declined to create the initial weights since the deadline was set."""
@@ -736,7 +737,7 @@ class Engine:
         if current.evaluations:
             self._closing_events.append(self._evaluated(current.number - 1, current.evaluations))
         self._closing_events.append(self._round_closed(current, outcome, stragglers, now))
-        self._last_counted = (current.number, current.base, frozenset(current.counted))
+        self._closed = current
         closing = [[event.event, event.fields()] for event in self._closing_events]
         self._out.append(msg.WriteVersion(current.number, {**self._checkpoint(current.number), "closed": closing}, self.sum))
         self.sum = None
@@ -1052,6 +1053,8 @@ class Engine:
 
     def _is_current(self, worker: Worker, round_number: int) -> bool:
         """Say whether the result of the task in a heartbeat can still be used."""
+        if self._may_be_late(worker, round_number):
+            return True
         match self.stage:
             case Stage.INIT:
                 return round_number == 0 and worker.index == self._initializer
@@ -1127,9 +1130,11 @@ class Engine:
 
     def _judge(self, worker: Worker, round_number: int, base: str, *, upload: bool) -> Result:
         """Return the result of an update for this round and base, apart from its content."""
-        number, counted_base, counted = self._last_counted
-        if round_number == number and base == counted_base and worker.index in counted:
-            return Result.DUPLICATE
+        if self._closed is not None and (round_number, base) == (self._closed.number, self._closed.base):
+            if worker.index in self._closed.counted or worker.index in self._closed.counted_late:
+                return Result.DUPLICATE
+            if upload and self._may_be_late(worker, round_number):
+                return Result.ACCEPTED
         if self.stage is Stage.INIT and round_number == 0 and worker.index == self._initializer:
             return Result.ACCEPTED
         current = self.round
@@ -1146,6 +1151,14 @@ class Engine:
         if participant is not None and participant.answered is Answered.ACCEPTED:
             return Result.DUPLICATE
         return Result.ACCEPTED
+
+    def _may_be_late(self, worker: Worker, round_number: int) -> bool:
+        """Say whether this round has closed without the worker's answer, and the next one would take it."""
+        closed = self._closed
+        if not self.spec.quorum.late_rounds or closed is None or not closed.number == round_number < self.spec.rounds:
+            return False
+        participant = closed.participants.get(worker.index)
+        return participant is not None and participant.answered is None and self.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}
 
     def _explain(self, worker: Worker, verdict: Result) -> str:
         if verdict is Result.DUPLICATE:
@@ -1185,7 +1198,7 @@ class Engine:
             self._discard(report.upload)
             self._take_last_answer(event, worker)
             return
-        verdict = self._judge(worker, event.round, report.base, upload=bool(report.upload))
+        verdict = self._judge(worker, event.round, report.base, upload=bool(report.upload) and not report.declined)
         part = None if self.sum is None else self.sum.part_of(worker.index)
         if part is not None and report.upload and (report.sum is None or report.sum.cohort != part.cohort.digest):
             verdict = Result.STALE  # it is masked for other members, and would spoil the sum
@@ -1225,11 +1238,20 @@ class Engine:
             self._armed_at = None
             self._out.append(msg.AdoptInitial(report.upload, self._checkpoint(0)))
             return
+        arrived = now if event.received_at is None else event.received_at
+        if self._closed is not None and event.round == self._closed.number:
+            self._closed.counted_late.append(worker.index)
+            half = max(min(report.samples, self._closed.most_samples) // 2, 1)
+            self._out.append(msg.Merge(report.upload, worker.name, half, worker.index, late=True))
+            self._record_update(
+                worker, event.round, Result.STALE, arrived, size_bytes=event.size_bytes, report=report, counts_in=event.round + 1
+            )
+            return
         current = self.round
         assert current is not None
         if self.sum is not None:
             self.sum.add_upload(worker.index)
-            self._uploads[worker.index] = worker, event, now if event.received_at is None else event.received_at
+            self._uploads[worker.index] = worker, event, arrived
             self._out.append(msg.Merge(report.upload, worker.name, report.samples, worker.index))
             return
         participant = current.participants.get(worker.index)
@@ -1240,7 +1262,6 @@ class Engine:
         weight = min(report.eval_samples, self._most_samples(worker.eval_samples))
         if current.evaluate_base and weight and report.metrics:
             current.evaluations[worker.index] = (weight, dict(report.metrics))
-        arrived = now if event.received_at is None else event.received_at
         trip = None if participant.sent_at is None else max(arrived - participant.sent_at, 0.0)
         if trip is not None and report.seconds > 0:
             pace = self._paces.get(worker.index, wl.Pace())
@@ -1284,6 +1305,7 @@ class Engine:
         reason: Rejection | None = None,
         detail: str = "",
         report: Any = None,
+        counts_in: int | None = None,
     ) -> None:
         """Record a submitted update."""
         if round_number == 0:
@@ -1307,6 +1329,7 @@ class Engine:
                 samples=None if report is None else report.samples,
                 bytes=size_bytes,
                 staleness_rounds=max(self.current_round - round_number, 0) if result is Result.STALE else 0,
+                counts_in=counts_in,
                 base_version=round_number - 1,
                 train_loss=None if report is None else report.train_loss,
                 epsilon=None if report is None else report.epsilon,

@@ -64,6 +64,8 @@ class Round:
     participants: dict[int, Participant] = field(default_factory=dict)
     counted: list[int] = field(default_factory=list)
     """Indexes of the workers with an accepted update, in order of arrival."""
+    counted_late: list[int] = field(default_factory=list)
+    """Those whose update came after the round had closed, and counts in the next."""
     first_accepted_at: float | None = None
     quorum_at: float | None = None
     grace_at: float | None = None

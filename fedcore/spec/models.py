@@ -343,6 +343,8 @@ class Quorum(Model):
     """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites."""
     workers_per_round: int | None = Field(None, ge=1, le=1000)
     """Number of workers that each round asks for an update, drawn at random. One that drops out is replaced. If unset, all are asked."""
+    late_rounds: int = Field(0, ge=0, le=1)
+    """1: a slow worker goes on when its round closes. What it has changed counts in the next round, at half weight."""
 
     @model_validator(mode="after")
     def _grace_fits(self) -> Self:
@@ -441,7 +443,7 @@ class Aggregation(Model):
     with the reason ``norm``. By default, only a value is refused that is 2**100 times larger than all of its tensor in the base, and
     than 1. Not for ``sum`` and ``concat``."""
     clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
-    """Workers scale a longer difference down to this L2 norm, so that it still counts."""
+    """A longer difference is scaled down to this L2 norm, so that it still counts."""
     compare_updates: bool = False
     """Show norm and direction of each update. The coordinator keeps all until their round closes."""
 
@@ -747,6 +749,7 @@ class Spec(Model):
             "aggregation.algorithm": self.aggregation.algorithm not in _WITH_GRID,
             "aggregation.maxShare": self.aggregation.max_share,
             "quorum.workersPerRound": self.quorum.workers_per_round,
+            "quorum.lateRounds": self.quorum.late_rounds,
             "simulation": self.simulation,
             "transport.upload": "upload" in self.transport.model_fields_set and self.grid is None,
         }
@@ -848,6 +851,8 @@ class Spec(Model):
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:
         replicas, quorum, algorithm = self.workers.replicas, self.quorum, self.aggregation.algorithm
+        if quorum.late_rounds and (self.grid is not None or self.simulation is not None or algorithm not in _WITH_GRID):
+            raise broken(("quorum.lateRounds", f"needs one of {', '.join(_WITH_GRID)}, without a grid and simulated clients; remove it"))
         if quorum.min_workers > replicas:
             raise broken(("quorum.minWorkers", f"{quorum.min_workers} is above workers.replicas ({replicas}), so no round could end"))
         if quorum.min_workers > asked(quorum, replicas):

@@ -55,6 +55,7 @@ def test_every_default_is_the_documented_one():
             "roundTimeoutSeconds": 600,
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
+            "lateRounds": 0,
         },
         "aggregation": {
             "algorithm": "fedavg",
@@ -468,6 +469,7 @@ def test_three_sites_have_masks_unless_the_job_says_off():
         ("012", {"workers.replicas": 40}, "the cell of workers 1, 3, ... has 2"),
         ("012", {"quorum.percent": 75}, "needs 7 of 8 workers"),
         ("012", {"aggregation.algorithm": "concat"}, "cannot be used with masked updates"),
+        ("012", {"quorum.lateRounds": 1}, "cannot be used with masked updates"),
         ("012", {"transport.upload": "weights"}, "cannot be used with masked updates"),
     ],
 )

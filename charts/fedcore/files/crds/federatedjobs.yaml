@@ -274,6 +274,7 @@ spec:
                   percent: 75
                   minWorkers: 1
                   roundTimeoutSeconds: 600
+                  lateRounds: 0
                 properties:
                   percent:
                     description: Percentage of the asked workers whose updates a round needs, rounded up.
@@ -308,6 +309,12 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 1000
+                  lateRounds:
+                    description: '1: a slow worker goes on when its round closes. What it has changed counts in the next round, at half weight.'
+                    type: integer
+                    minimum: 0
+                    maximum: 1
+                    default: 0
                 x-kubernetes-validations:
                 - message: graceSeconds must not be greater than roundTimeoutSeconds
                   rule: '!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds'
@@ -419,7 +426,7 @@ spec:
                     type: number
                     minimum: 0
                   clipNorm:
-                    description: Workers scale a longer difference down to this L2 norm, so that it still counts.
+                    description: A longer difference is scaled down to this L2 norm, so that it still counts.
                     type: number
                     minimum: 1.0e-09
                   compareUpdates:

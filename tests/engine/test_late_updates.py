@@ -1,0 +1,18 @@
+"""Which late updates the next round takes (``quorum.lateRounds``)."""
+
+import pytest
+
+from fedcore.engine import messages as msg
+
+
+@pytest.mark.parametrize(("late_rounds", "rounds", "result"), [(1, 2, "accepted"), (0, 2, "stale"), (1, 1, "stale")])
+def test_an_update_that_arrives_while_the_version_is_written(bottle, late_rounds, rounds, result):
+    job = bottle(2, rounds, quorum={"percent": 50, "graceSeconds": 0, "lateRounds": late_rounds})
+    job.begin()
+    job.writes = False
+    beat = job.beat(1, 1)
+    job.submit(0, 1)
+    assert (beat in job.answers) == (result == "stale"), "it is told to stop only if its work is in vain"
+    assert job.submit(1, 1).result == result
+    late = [effect.samples for effect in job.effects if isinstance(effect, msg.Merge) and effect.late]
+    assert late == ([50] if result == "accepted" else [])
