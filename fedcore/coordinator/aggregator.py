@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace, check_file
+from fedcore.aggregation.compression import StepRounder
 from fedcore.aggregation.differences import Comparison, WordSum, clip_update, compare_sums, compare_updates, rebase_update
 from fedcore.aggregation.fixed_point import count_bytes
 from fedcore.aggregation.model_file import has_dtype, write_widened
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.masked_sum import MaskedSum
     from fedcore.spec import Aggregation as AggregationSpec
-    from fedcore.wire.protocol import Grid
+    from fedcore.wire.protocol import Compression, Grid
 
 
 _MAX_LANES = 4
@@ -74,6 +75,8 @@ class Aggregator:
         Where to keep masked sums, if updates are masked.
     simulated : bool
         Whether uploads are sums of the updates of simulated clients, which the workers have checked.
+    download : str, optional
+        How the steps from version to version are rounded, if they are.
     """
 
     def __init__(
@@ -85,8 +88,10 @@ class Aggregator:
         held: HeldSums | None = None,
         *,
         simulated: bool = False,
+        download: Compression | None = None,
     ) -> None:
         self._simulated = simulated
+        self._download = download
         self._algorithm = ALGORITHMS[spec.algorithm]
         self._parameters = spec.parameters
         self._compares = spec.compare_updates
@@ -305,6 +310,13 @@ class Aggregator:
             return calls[0]  # the caller runs it when it waits; a thread would take longer
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
+    def _write_rounded(self, version: int, kind: Compression, finish: Callable[[Write], Checked], write: Write) -> Checked:
+        assert self.base is not None
+        with self._versions.step_path(version).open("wb") as step:
+            rounder = StepRounder(self.base, kind, write, lambda part: step.writelines([part]))
+            finish(rounder.write)
+        return rounder.finish()
+
     def _compare(self, updates: list[UpdateFile], masked: MaskedSum | None) -> list[Comparison]:
         assert self.base is not None
         if self._workspace.grid is None:
@@ -333,7 +345,8 @@ class Aggregator:
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed
-            checked = aggregation.finish(write, write_state if self._algorithm.keeps_state else None, last=last)
+            finish = partial(aggregation.finish, write_state=write_state if self._algorithm.keeps_state else None, last=last)
+            checked = finish(write) if self._download is None else self._write_rounded(version, self._download, finish, write)
             summed = time.monotonic()
             return checked
 

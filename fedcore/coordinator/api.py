@@ -217,10 +217,10 @@ class Api:
         self.sent(size)
         return body
 
-    async def weights(self, session: str, version: int) -> ModelFile | UploadRefusal:
-        """Return the file of a version."""
+    async def weights(self, session: str, version: int, *, step: bool = False) -> ModelFile | UploadRefusal:
+        """Return the file of a version, or of the step to it."""
         self.heard(session)
-        path = self._runtime.versions.path(version)
+        path = self._runtime.versions.step_path(version) if step else self._runtime.versions.path(version)
         if not path.is_file():
             return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} does not exist any more"))
         return ModelFile(path, f"v{version}")

@@ -89,7 +89,15 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         simulated = engine.spec.simulation is not None
-        self.aggregator = Aggregator(engine.spec.aggregation, versions, self._release, engine.spec.grid, held, simulated=simulated)
+        self.aggregator = Aggregator(
+            engine.spec.aggregation,
+            versions,
+            self._release,
+            engine.spec.grid,
+            held,
+            simulated=simulated,
+            download=engine.spec.download_compression,
+        )
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         self._tickets = 0
         self._timer: asyncio.TimerHandle | None = None

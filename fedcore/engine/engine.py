@@ -471,6 +471,7 @@ class Engine:
             total=aggregation.total or None,
             clip_norm=aggregation.clip_norm,
             compression=self.spec.compression,
+            steps=True if self.spec.download_compression else None,
             grid=self.spec.grid,
             masking=self.spec.masking,
             privacy=self.spec.privacy_plan,
@@ -1023,7 +1024,10 @@ class Engine:
 
     def _wire_base(self) -> Base:
         assert self.version is not None
-        return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self._size_bytes)
+        step = (
+            None if self._closed is None else self.spec.download_compression
+        )  # a crash may have damaged the steps of earlier coordinators
+        return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self._size_bytes, step=step)
 
     def _remaining(self, now: float) -> float:
         return max((self.round_deadline or now) - now, 0.0)

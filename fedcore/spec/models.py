@@ -476,13 +476,15 @@ class Aggregation(Model):
 
 
 class Transport(Model):
-    """How workers send their updates."""
+    """How updates and versions are sent."""
 
     upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = Field("weights", json_schema_extra=_DEPENDS)
     """``weights``: the new weights, as they are. ``bfloat16`` and ``int8``: what has changed, in half or a quarter of the bytes of float32.
     What rounding takes away comes with the worker's next update. ``fixed32``, ``fixed40`` and ``fixed64``: what has changed, times the
     worker's samples, as integers of so many bits on one grid for all workers. ``fixed40`` is finer than float32 for most models. Only for
     algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks."""
+    download: Literal["weights", "bfloat16", "int8"] = "weights"
+    """``bfloat16`` and ``int8``: the step from one version to the next is rounded so, and workers download only that."""
     max_change: float = Field(16.0, gt=0, le=1e9)
     """With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
     this is, the finer is the grid."""
@@ -690,7 +692,7 @@ class Spec(Model):
     aggregation: Aggregation = Aggregation()
     """How updates are combined into the next version of the model."""
     transport: Transport = Transport()
-    """How workers send their updates."""
+    """How updates and versions are sent."""
     simulation: Simulation | None = None
     """Clients that the workers train in turn. If unset, each worker trains on its own data. ``fedcore run --simulate`` sets it."""
     coordinator: CoordinatorSpec = CoordinatorSpec()
@@ -733,6 +735,11 @@ class Spec(Model):
         upload = self.transport.upload
         return upload if upload in ("bfloat16", "int8") else None
 
+    @property
+    def download_compression(self) -> Compression | None:
+        """How the steps between versions are made smaller, if they are."""
+        return None if self.transport.download == "weights" else self.transport.download
+
     @model_validator(mode="after")
     def _mask_for_sites(self) -> Self:
         """Give sites masks, and masks a grid, unless the job says otherwise. The validators below see the result."""
@@ -764,8 +771,9 @@ class Spec(Model):
         algorithm = self.aggregation.algorithm
         if self.transport.upload != "weights" and self.simulation is not None:
             raise broken(("transport.upload", "must be weights with simulated clients, of which a worker sends the exact sum"))
-        if self.compression is not None and algorithm not in _WITH_NORM:
-            raise broken(("transport.upload", f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
+        for path, compression in (("transport.upload", self.compression), ("transport.download", self.download_compression)):
+            if compression is not None and algorithm not in _WITH_NORM:
+                raise broken((path, f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
         if self.grid is not None and self.aggregation.max_share is not None:
             raise broken(("aggregation.maxShare", "cannot be used with a grid, on which workers multiply by their samples; remove it"))
         clip, most = self.aggregation.clip_norm, self.aggregation.max_norm

@@ -58,6 +58,10 @@ def weights_path(version: int) -> str:
     return f"/v1/weights/{version}"
 
 
+STEP_SUFFIX = "/step"
+"""After the path of a version: the step to it from the one before."""
+
+
 def uploads_path(round_number: int) -> str:
     """Return the path to which the weights of a round's update are uploaded."""
     return f"/v1/uploads/{round_number}"
@@ -215,6 +219,8 @@ class Welcome(Message):
     """Set if the worker is to scale the difference of an update down to this L2 norm, where it is longer."""
     compression: Compression | None = None
     """Set if updates may be smaller than complete weights (docs/protocol.md)."""
+    steps: bool | None = None
+    """True if it pays to keep each base, see `Base.step`."""
     grid: Grid | None = None
     """Set if updates are words on a grid instead of weights."""
     masking: Masking | None = None
@@ -232,6 +238,8 @@ class Base(Message):
     version: int
     href: str
     bytes: int = Field(ge=0, le=MAX_MODEL_BYTES)
+    step: Compression | None = None
+    """Set if a worker that has the version before may download only the step from it (docs/protocol.md)."""
 
 
 class WorkOrder(Message):

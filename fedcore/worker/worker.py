@@ -26,6 +26,7 @@ from fedcore.worker.simulation import ClientRunner
 from fedcore.worker.site_policy import PolicyGuard
 from fedcore.worker.state_dir import open_state_dir
 from fedcore.worker.task_runner import TaskRunner, import_entrypoint
+from fedcore.worker.versions import Versions
 from fedcore.worker.weights import WeightsFile
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class WorkerLoop:
         self._observer = observer or Observer()
         self._client = Client(options.coordinator, options.ca_file, self._observer)
         self._session = Session(options, self._client, signals.stopping, ready, self._observer)
+        self._versions = Versions(self._session)
         self._heartbeat = HeartbeatThread(self._session)
         self._masked: MaskedUpdates | None = None
         """Set if updates are masked. What a coordinator says later does not change that."""
@@ -198,11 +200,11 @@ class WorkerLoop:
         session = self._session.id
         with self._heartbeat.activity(order.round) as activity:
             if order.kind is TaskKind.EVALUATE:
-                report = self._evaluate(order, runner, WeightsFile(self._session.download(order.base, self._take_buffer())))
+                report = self._evaluate(order, runner, WeightsFile(self._versions.fetch(order.base, self._take_buffer())))
             elif self._finished is not None and self._finished.base == order.base.id:
                 report = self._finished
             else:
-                report = self._finished = runner.finish(order, WeightsFile(self._session.download(order.base, self._take_buffer())))
+                report = self._finished = runner.finish(order, WeightsFile(self._versions.fetch(order.base, self._take_buffer())))
         # With a new session the coordinator was restarted: it has the version evaluated first, and would take this for the answer.
         if not activity.superseded.is_set() and (order.kind is TaskKind.EVALUATE or self._session.id == session):
             self._session.submit(order.round, self._release(report, version=order.round))
@@ -247,7 +249,7 @@ class WorkerLoop:
             if order.base is None:
                 file, report = runner.initialize(order)
             else:
-                file = WeightsFile(self._session.download(order.base, buffer))
+                file = WeightsFile(self._versions.fetch(order.base, buffer))
                 if grid is not None or self._packer is not None or self._clip_norm is not None:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)

@@ -65,7 +65,7 @@ def test_every_default_is_the_documented_one():
             "clipNorm": None,
             "compareUpdates": False,
         },
-        "transport": {"upload": "weights", "maxChange": 16.0, "maxSamples": 1_000_000},
+        "transport": {"upload": "weights", "download": "weights", "maxChange": 16.0, "maxSamples": 1_000_000},
         "simulation": None,
         "workers": {
             "replicas": 8,

@@ -117,8 +117,8 @@ class Application(Protocol):
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Forget an upload. Return the answer if its ``write`` has raised `BodyRefusedError`."""
 
-    async def weights(self, session: str, version: int) -> ModelFile | UploadRefusal:
-        """Return the file of a version. The session exists."""
+    async def weights(self, session: str, version: int, *, step: bool = False) -> ModelFile | UploadRefusal:
+        """Return the file of a version, or of the step to it. The session exists."""
 
     def authenticate(self, session: str) -> str:
         """Return the place whose worker has this session, or an empty string. Transfers are limited by place."""

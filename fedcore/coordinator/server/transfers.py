@@ -25,7 +25,7 @@ from fedcore.coordinator.server.connection import CONTINUE
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.request import response_head
 from fedcore.wire.checksum import Sum64
-from fedcore.wire.protocol import COMPRESSION_HEADER, REPORT_HEADER, SUM64_HEADER
+from fedcore.wire.protocol import COMPRESSION_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -424,7 +424,7 @@ class TransferEndpoint:
         if head.length:
             raise HttpError(400, "a GET must not have a body")
         async with self._downloads.taken(place):
-            found = await self._app.weights(session, version)
+            found = await self._app.weights(session, version, step=head.path.endswith(STEP_SUFFIX))
             if isinstance(found, UploadRefusal):
                 _refuse(found, close=False)
             try:

@@ -439,9 +439,10 @@ spec:
                 - message: clipNorm must not be greater than maxNorm
                   rule: '!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm'
               transport:
-                description: How workers send their updates.
+                description: How updates and versions are sent.
                 type: object
                 default:
+                  download: weights
                   maxChange: 16.0
                   maxSamples: 1000000
                 properties:
@@ -455,6 +456,11 @@ spec:
                       algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks.'
                     type: string
                     enum: [weights, bfloat16, int8, fixed32, fixed40, fixed64]
+                  download:
+                    description: '``bfloat16`` and ``int8``: the step from one version to the next is rounded so, and workers download only that.'
+                    type: string
+                    enum: [weights, bfloat16, int8]
+                    default: weights
                   maxChange:
                     description: 'With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
 
