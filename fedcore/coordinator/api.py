@@ -37,6 +37,8 @@ from fedcore.wire.protocol import (
     JobStatus,
     Message,
     SubmitReply,
+    TaskKind,
+    TaskOrder,
     UpdateReport,
     UploadReply,
 )
@@ -57,6 +59,8 @@ _STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Resul
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
 _BUSY_SECONDS = 2
+_NEXT_TASK_SECONDS = 0.1
+"""Longest delay of the answer to an upload. In rounds that take longer, one more call does not matter."""
 _LOGGED_CHARS = 200
 
 Parsed = TypeVar("Parsed", bound=BaseModel)
@@ -303,6 +307,11 @@ class Api:
             return 401, UploadReply(result=FaultCode(fault.code).name.lower(), reason=fault.message)
         reply = reply.model_copy(update={"upload": "", "result": answer["result"], "reason": answer.get("reason", "")})
         return _STATUS[Result(reply.result)], reply
+
+    async def next_task(self, session: str) -> TaskOrder | None:
+        """Return the next task of a worker whose update was accepted, if there is one within a moment."""
+        task = await self._runtime.call(lambda ticket: msg.RequestTask(session, ticket, _NEXT_TASK_SECONDS))
+        return task if isinstance(task, TaskOrder) and task.kind is not TaskKind.WAIT else None
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Forget an update whose body is incomplete or was refused; return the answer to a refused one."""

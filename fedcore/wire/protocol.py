@@ -24,6 +24,8 @@ REPORT_HEADER = "Fedcore-Report"
 """Header of an upload with its `UpdateReport` as JSON: the update counts without a ``fedcore.submit``."""
 COMPRESSION_HEADER = "Fedcore-Compression"
 """Header of an upload: the `Compression` of its body, if it has one."""
+NEXT_HEADER = "Fedcore-Next"
+"""Header of an upload with its report: if the worker's next task is there within a moment, the answer has it."""
 SUM64_HEADER = "Fedcore-Sum64"
 """Header of an upload with the checksum of its body (`fedcore.wire.checksum`); the coordinator refuses a body with another one."""
 _MAX_HEADER_BYTES = 8000
@@ -393,3 +395,5 @@ class UploadReply(Message):
     result: str = ""
     """As in `SubmitReply`, or ``refused``; empty if ``upload`` is set."""
     reason: str = ""
+    task: TaskOrder | None = None
+    """See `NEXT_HEADER`."""

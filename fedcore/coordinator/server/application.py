@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.storage.spool import IncomingUpload
     from fedcore.events import Event
-    from fedcore.wire.protocol import UploadReply
+    from fedcore.wire.protocol import TaskOrder, UploadReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +113,9 @@ class Application(Protocol):
 
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Return status and answer for an upload whose body is complete and has this checksum."""
+
+    async def next_task(self, session: str) -> TaskOrder | None:
+        """Return the next task of a worker whose update was accepted, if there is one within a moment."""
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Forget an upload. Return the answer if its ``write`` has raised `BodyRefusedError`."""

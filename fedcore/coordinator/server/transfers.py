@@ -25,7 +25,7 @@ from fedcore.coordinator.server.connection import CONTINUE
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.request import response_head
 from fedcore.wire.checksum import Sum64
-from fedcore.wire.protocol import COMPRESSION_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
+from fedcore.wire.protocol import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -354,9 +354,11 @@ class TransferEndpoint:
                 _refuse(incoming)
             checksum = await self._receive(connection, session, length, incoming, expects_continue=head.expects_continue)
             status, reply = await self._app.finish_upload(incoming, checksum)
-            body = reply.model_dump_json(exclude_none=True).encode()
-            await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
-            return status
+        if reply.result == "accepted" and NEXT_HEADER.lower() in head.headers:  # others may upload meanwhile
+            reply = reply.model_copy(update={"task": await self._app.next_task(session)})
+        body = reply.model_dump_json(exclude_none=True).encode()
+        await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
+        return status
 
     @contextlib.asynccontextmanager
     async def _only(self, place: str, connection: ClientConnection) -> AsyncIterator[None]:
