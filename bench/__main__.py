@@ -73,6 +73,7 @@ def parser() -> argparse.ArgumentParser:
     against.add_argument("checkout", type=Path, help="folder of the other checkout")
     _size(against, workers=8, mb=0.1)
     against.add_argument("--rounds", type=int, default=100, help="number of rounds in each run (100)")
+    against.add_argument("--of", choices=["all", "coordinator"], default="all", help="whose processor time counts (all)")
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
 
     lora = benches.add_parser("lora", help="transferred bytes of a transformer with LoRA, relative to the trained weights")
@@ -150,7 +151,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "report":
             return measure_report(given.workers, given.rounds, given.repeats)
         case "against":
-            return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs)
+            return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
         case "masks":
             return measure_masks(given.workers, given.mb, given.repeats, given.flower)
         case "masked-round":

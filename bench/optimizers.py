@@ -1,6 +1,6 @@
 """Compare server optimizers on unequal data: ``python -m bench optimizers``.
 
-100 simulated clients have digits by Dirichlet(0.1), and each round asks 10. Each optimizer gets the same search, on a seed of its own: three
+100 simulated clients have digits by Dirichlet(0.1), and each round asks 10. All optimizers get the same search, with one seed: three
 learning rates of the clients times three of the server. The best pair then runs with three other seeds.
 """
 

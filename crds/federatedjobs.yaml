@@ -643,7 +643,7 @@ spec:
                         maximum: 100
                         default: 1
                       minimumCohort:
-                        description: Fewest organisations in a sum. Of a sum of two, each would know the other's update.
+                        description: Fewest organisations in a sum, at least ``colluding`` + 2. Of a sum of two, each would know the other's update.
                         type: integer
                         minimum: 3
                         maximum: 1000
@@ -1165,8 +1165,8 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
-        - message: workers.replicas is immutable once a job with simulated clients has started
-          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+        - message: workers.replicas is immutable once a job with masks or simulated clients has started
+          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && (has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''off'' : size(self.spec.workers.sites) == 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - message: these sites would turn masks on or off in a job that has started
           rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted

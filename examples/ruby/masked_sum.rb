@@ -16,8 +16,8 @@ class MaskedSum
 
   def initialize(welcome)
     @run, @index, @workers, @grid = welcome.values_at("run_id", "index", "replicas", "grid")
-    @fewest = [welcome["masking"]["minimum_cohort"], 3].max
     @colluding = [welcome["masking"]["colluding"], 1].max
+    @fewest = [welcome["masking"]["minimum_cohort"], @colluding + 2].max
     @identity = OpenSSL::PKey.generate_key("ED25519")
     @signed_round = 0
   end

@@ -380,7 +380,8 @@ class Api:
             return True  # the engine refuses the answer
         if answer.offer is not None:
             offer = answer.offer
-            return offer.index == worker.index and is_signed(offer.signer, offer.signature, offer.text(engine.sum_context))
+            is_own = offer.index == worker.index and engine.spec.workers.site_keys.get(worker.index) in {None, offer.signer}
+            return is_own and is_signed(offer.signer, offer.signature, offer.text(engine.sum_context))
         if answer.signature is not None and engine.sum is not None and (part := engine.sum.part_of(worker.index)) is not None:
             return is_signed(
                 part.cohort.by_index[worker.index].signer, answer.signature, part.cohort.counted_text(part.among(engine.sum.counted))

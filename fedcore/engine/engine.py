@@ -83,7 +83,7 @@ from fedcore.wire.protocol import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from fedcore.spec import Spec
     from fedcore.wire.protocol import Hello, SumAnswer
@@ -410,11 +410,12 @@ class Engine:
             return True
         replicas = self.spec.workers.replicas
         gone = self._gone
-        if replicas - len(gone) < self.required:
+        if gone and self._count_usable(set(range(replicas)) - {worker.index for worker in gone}) < self.required:
             last = gone[-1]
+            needed = f"{self.required} are required" if replicas - len(gone) < self.required else "the masked sums need them"
             self._fail(
                 last.reason,
-                f"{len(gone)} of {replicas} workers have failed for good, but {self.required} are required: {last.message}",
+                f"{len(gone)} of {replicas} workers have failed for good, but {needed}: {last.message}",
                 now,
             )
             return True
@@ -685,7 +686,7 @@ class Engine:
         if self.spec.privacy is not None and self._end_if_budget_spent(current, now):
             return True
         self._replace_dropouts(current, now)
-        usable = self._count_usable(current)
+        usable = self._count_usable(current.counted)
         if usable >= self.required and current.quorum_at is None:
             current.quorum_at = now
             waited = now - (current.first_accepted_at or now)
@@ -714,7 +715,7 @@ class Engine:
         replicas = self.spec.workers.replicas
         spent = {index for index, one in current.participants.items() if one.answered is Answered.OUT_OF_BUDGET and index < replicas}
         unable = spent | {worker.index for worker in self._gone if worker.index not in current.counted}
-        if replicas - len(unable) >= self.required:
+        if not spent or self._count_usable(set(range(replicas)) - unable) >= self.required:
             return False
         names = first_names([self.members.names[index] for index in sorted(spent)], 5)
         message = f"round {current.number} would exceed the privacy budget of {names}, and needs {self.required} of {replicas} workers"
@@ -818,12 +819,12 @@ class Engine:
         grid = self.spec.grid
         return SumContext(run=self.run_id, round=(self.version or 0) + 1, base=self._sha256, width=grid.width, exponent=grid.exponent)
 
-    def _count_usable(self, current: Round) -> int:
-        """Return the number of accepted updates, without those that are too few in their cell to be added up."""
+    def _count_usable(self, indexes: Collection[int]) -> int:
+        """Return the number of these workers, without those that are too few in their cell for a masked sum."""
         if not self._cells:
-            return current.accepted
-        counted = set(current.counted)
-        return sum(len(cell.members(counted)) for cell in self._cells)
+            return len(indexes)
+        among = set(indexes)
+        return sum(len(cell.members(among)) for cell in self._cells)
 
     def _describe_short_cell(self) -> str:
         """Return the end of a message that names a cell whose updates cannot be added up, if there is one."""
@@ -884,7 +885,8 @@ class Engine:
         """Ask for new keys. Workers that have trained send them at once."""
         current.take_opened(masked.open_metrics())
         current.begin_again()
-        for index in masked.unable:  # or one member could repeat this without end
+        lost = masked.missing - {worker.index for worker in self.members.live()}
+        for index in (*masked.unable, *lost):  # or one member could repeat this without end
             current.participants[index].reject()
         self.sum = None
         self._out.append(msg.ForgetUpdates())
@@ -1154,6 +1156,8 @@ class Engine:
             return Result.STALE
         if participant is not None and participant.answered is Answered.ACCEPTED:
             return Result.DUPLICATE
+        if participant is not None and participant.answered is Answered.EXHAUSTED and self._cells:
+            return Result.STALE
         return Result.ACCEPTED
 
     def _may_be_late(self, worker: Worker, round_number: int) -> bool:
@@ -1206,6 +1210,8 @@ class Engine:
         part = None if self.sum is None else self.sum.part_of(worker.index)
         if part is not None and report.upload and (report.sum is None or report.sum.cohort != part.cohort.digest):
             verdict = Result.STALE  # it is masked for other members, and would spoil the sum
+        if self.stage is Stage.INIT and report.sum is not None:
+            verdict = Result.STALE  # the initial weights are not masked
         if verdict is not Result.ACCEPTED:
             self._discard(report.upload)
             if not report.declined:
@@ -1406,7 +1412,8 @@ class Engine:
 
     def _end_last_tasks(self, now: float) -> None:
         """Record the result of the stage, and begin the next one."""
-        if self.stage is Stage.MEASURING and self._final_offers and self.sum is None:  # the metrics have yet to be added up
+        # Masked metrics have yet to be added up, but not again after a restart: two sums could differ by one worker.
+        if self.stage is Stage.MEASURING and self._final_offers and self.sum is None and self.metrics_version != self.version:
             live = {worker.index for worker in self.members.live()}
             self.sum = self._make_sum({index: offer for index, offer in self._final_offers.items() if index in live})
             self._awaited = self.sum.members

@@ -154,9 +154,10 @@ class MaskedSum:
 
     def take(self, index: int, answer: SumAnswer) -> bool:
         """Take the answer of a member; return whether the next step begins. An answer to another step is ignored."""
-        step = self.step
-        if index in self.missing:
-            if answer.unable:
+        step, part = self.step, self.part_of(index)
+        if part is not None and index in self.missing:
+            others = part.cohort.by_index.keys() - {index}
+            if answer.unable or (step is SumStep.SHARE and answer.boxes is not None and answer.boxes.keys() != others):
                 self.unable.append(index)
             elif step is SumStep.SHARE and answer.boxes is not None:
                 self.boxes[index], self.metrics[index] = answer.boxes, answer.metrics

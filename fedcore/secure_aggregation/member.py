@@ -61,6 +61,11 @@ class Trust:
     colluding: int = 1
     roster: Mapping[int, str] | None = None
 
+    @property
+    def fewest(self) -> int:
+        """Fewest organisations in a sum: two have to remain beside those that collude."""
+        return max(self.minimum_cohort, self.colluding + 2)
+
 
 class Member:
     """Takes part in masked sums with one update each. The methods are in the order of the protocol; each may be repeated.
@@ -132,7 +137,7 @@ class Member:
         """
         cohort, among = self._cohort, set(holders)
         signers = {one.signer for one in cohort.members if one.index in among}
-        if len(signers) < self._trust.minimum_cohort or not {self._index} <= among <= cohort.by_index.keys():
+        if len(signers) < self._trust.fewest or not {self._index} <= among <= cohort.by_index.keys():
             return None
         last_round, before = self._holders.get(name, (0, among))
         if cohort.context.round <= last_round and among != before:
@@ -168,8 +173,8 @@ class Member:
         if text != self._state.signed:
             self._refuse_round(cohort.context)
             signers = {one.signer for one in cohort.members if one.index in counted}
-            if len(signers) < self._trust.minimum_cohort:
-                raise LieError(Lie.SMALL_SUM, f"{len(signers)} organisations would count; this worker demands {self._trust.minimum_cohort}")
+            if len(signers) < self._trust.fewest:
+                raise LieError(Lie.SMALL_SUM, f"{len(signers)} organisations would count; this worker demands {self._trust.fewest}")
             self._keep(signed=text, signed_rounds={**self._state.signed_rounds, cohort.context.run: cohort.context.round})
         return sign(self._key, text.encode())
 
@@ -225,8 +230,8 @@ class Member:
         if strangers := cohort.by_index.keys() - set(cell):
             raise LieError(Lie.OTHER_CELL, f"worker-{min(strangers)} is not in the cell of this worker, in a job of {trust.workers}")
         signers = [one.signer for one in members]
-        if len(set(signers)) < trust.minimum_cohort or len(cohort.by_index) < len(members):
-            raise LieError(Lie.SMALL_COHORT, f"{len(set(signers))} organisations; this worker demands {trust.minimum_cohort}")
+        if len(set(signers)) < trust.fewest or len(cohort.by_index) < len(members):
+            raise LieError(Lie.SMALL_COHORT, f"{len(set(signers))} organisations; this worker demands {trust.fewest}")
         least = opening_threshold(len(cell), signers, trust.colluding)
         if not least <= cohort.threshold <= len(members):
             detail = f"{cohort.threshold} of {len(members)} members could open the sum; this worker demands at least {least}"

@@ -574,7 +574,7 @@ class SecureAggregation(Model):
     """Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
     before a sum can be opened. In a job without sites, each worker is one."""
     minimum_cohort: int = Field(3, ge=3, le=1000)
-    """Fewest organisations in a sum. Of a sum of two, each would know the other's update."""
+    """Fewest organisations in a sum, at least ``colluding`` + 2. Of a sum of two, each would know the other's update."""
 
 
 class Security(Model):
@@ -631,6 +631,7 @@ def _unchanged(path: str) -> str:
 
 
 _MODE = "self.security.secureAggregation.mode"
+_UNMASKED = f"(has({_MODE}) ? {_MODE} == 'off' : size(self.workers.sites) == 0)"
 _OR_OFF = ', or set security.secureAggregation.mode to "off", with which the coordinator sees each update'
 
 
@@ -641,7 +642,7 @@ class Spec(Model):
         json_schema_extra=rules(
             rule("self.quorum.minWorkers <= self.workers.replicas", "quorum.minWorkers must not be greater than workers.replicas"),
             rule(
-                f"(has({_MODE}) ? {_MODE} == 'off' : size(self.workers.sites) == 0)"
+                f"{_UNMASKED}"
                 " || (!has(self.transport.upload) || self.transport.upload.startsWith('fixed')) && !has(self.quorum.workersPerRound)",
                 "with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset",
             ),
@@ -788,7 +789,8 @@ class Spec(Model):
     def masking(self) -> Masking | None:
         """The job's demands on masked sums; None if updates are not masked."""
         secure = self.security.secure_aggregation
-        return None if secure.mode != "required" else Masking(minimum_cohort=secure.minimum_cohort, colluding=secure.colluding)
+        fewest = max(secure.minimum_cohort, secure.colluding + 2)
+        return None if secure.mode != "required" else Masking(minimum_cohort=fewest, colluding=secure.colluding)
 
     @property
     def cells(self) -> list[Cell]:
@@ -806,8 +808,6 @@ class Spec(Model):
                 where = "the job" if len(cells) == 1 else f"the cell of workers {cell.number}, {cell.number + len(cells)}, ..."
                 text = f"masks need {cell.minimum_cohort} organisations, and {where} has {count}; add sites{_OR_OFF}"
                 raise broken(("security.secureAggregation", text))
-            if cell.threshold > len(cell.organisations):
-                raise broken(("security.secureAggregation.colluding", f"all {count} organisations of a sum would collude; lower it"))
         if enough < (least := sum(cell.threshold for cell in cells)):
             text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent{_OR_OFF}"
             raise broken(("security.secureAggregation", text))
@@ -912,8 +912,9 @@ class FederatedJob(Model):
             NAME_RULE,
             *(rule(f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started") for path in _IMMUTABLE),
             rule(
-                f"{_NOT_STARTED} || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
-                "workers.replicas is immutable once a job with simulated clients has started",
+                f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
+                " || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
+                "workers.replicas is immutable once a job with masks or simulated clients has started",
             ),
             rule(
                 f"{_NOT_STARTED} || has(self.spec.security.secureAggregation.mode)"

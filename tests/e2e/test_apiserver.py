@@ -160,6 +160,7 @@ def test_three_sites_get_masks_and_keep_them(fresh):
     spec = fresh.job().spec
     assert (spec.security.secure_aggregation.mode, spec.transport.upload) == ("required", "fixed40")
     begun(fresh)
+    assert "workers.replicas is immutable" in fresh.refused("scale", "fj/mnist", "--replicas=5")
     assert "would turn masks on or off" in fresh.refused("replace", "-f", "-", given=job())
 
 

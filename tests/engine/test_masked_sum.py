@@ -285,3 +285,36 @@ def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_los
     for index in range(4):
         job.work(index)
     assert (job.bottle.engine.end.reason, job.bottle.engine.metrics) == (EndReason.COMPLETED, {})
+
+
+def test_a_member_that_leaves_each_sum_is_not_asked_a_third_time(job):
+    for _ in range(2):
+        job.work_until(SumStep.SHARE, range(5))
+        leave(job, [4])
+        job.bottle.register(4, kinds=KINDS)
+    unasked = job.members.all[4].offer(job.bottle.engine.sum_context, bytes(32))
+    assert job.answer(4, SumAnswer(offer=unasked)).result == "stale"
+    finish(job, range(5))
+    job.assert_opened(range(4))
+
+
+def test_missing_boxes_are_not_passed_on(job):
+    job.work_until(SumStep.SHARE, range(5))
+    job.answer(4, SumAnswer(boxes={}))
+    finish(job, range(5))
+    job.assert_opened(range(5))
+
+
+def test_keys_are_no_initial_weights(job, bottle):
+    offer = job.members.all[0].offer(job.bottle.engine.sum_context, bytes(32))
+    job.bottle = bottle(**job.spec)
+    for index in range(5):
+        job.bottle.register(index, kinds=KINDS)
+    assert job.answer(0, SumAnswer(offer=offer)).result == "stale"
+
+
+def test_a_job_ends_at_once_when_its_third_organisation_is_gone(bottle):
+    sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
+    job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites})
+    job.bottle.send(msg.GiveUpWorker(8, "it has no data", EndReason.NON_RETRYABLE_EXIT))
+    assert job.bottle.engine.end.message == "1 of 9 workers have failed for good, but the masked sums need them: it has no data"

@@ -148,3 +148,10 @@ def test_a_metric_among_too_few_or_among_others_than_before(masking):
     masking.exchange(masking.cohort())
     assert first.mask_metric("loss", -0.5, 10, range(3)) is None
     assert first.mask_metric("loss", -0.5, 10, range(4)) not in {None, words[0]}
+
+
+def test_a_sum_of_one_worker_and_those_that_collude():
+    members = Members(7, colluding=2)
+    members.exchange(members.cohort())
+    assert members.all[0].mask_metric("loss", 1.0, 10, [0, 1, 2]) is None
+    refuses(Lie.SMALL_SUM, members.all[0].agree, [0, 1, 2])
