@@ -227,7 +227,7 @@ class Api:
         path = self._runtime.versions.step_path(version) if step else self._runtime.versions.path(version)
         if not path.is_file():
             return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} does not exist any more"))
-        return ModelFile(path, f"v{version}")
+        return ModelFile(path, f"step{version}" if step else f"v{version}")
 
     # -- uploads ---------------------------------------------------------------------------------------------------------------------------
 

@@ -1251,7 +1251,7 @@ class Engine:
         arrived = now if event.received_at is None else event.received_at
         if self._closed is not None and event.round == self._closed.number:
             self._closed.counted_late.append(worker.index)
-            half = max(min(report.samples, self._closed.most_samples) // 2, 1)
+            half = max(report.samples // 2, 1)
             self._out.append(msg.Merge(report.upload, worker.name, half, worker.index, late=True))
             self._record_update(
                 worker, event.round, Result.STALE, arrived, size_bytes=event.size_bytes, report=report, counts_in=event.round + 1
@@ -1510,6 +1510,8 @@ class Engine:
         kept = {name: getattr(old, name) for name in (*fixed, *(("workers",) if old.simulation else ()))}  # their clients are dealt
         if old.masking is not None:  # members demand that most of the declared workers open a sum
             kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})
+        if old.excludes_late_updates:
+            kept["quorum"] = spec.quorum.model_copy(update={"late_rounds": 0})
         self.spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
         self._cells = self.spec.cells
         if self.size != before:

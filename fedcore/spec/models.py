@@ -856,11 +856,23 @@ class Spec(Model):
         }
         return self.model_copy(update=defaults)
 
+    @property
+    def excludes_late_updates(self) -> str:
+        """What in this job needs all updates to be of their own round; empty if nothing does."""
+        used = {
+            self.aggregation.algorithm: self.aggregation.algorithm not in _WITH_GRID,
+            self.transport.upload: self.grid,
+            "maxShare": self.aggregation.max_share,
+            "compareUpdates": self.aggregation.compare_updates,
+            "simulated clients": self.simulation,
+        }
+        return next((name for name in used if used[name]), "")
+
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:
         replicas, quorum, algorithm = self.workers.replicas, self.quorum, self.aggregation.algorithm
-        if quorum.late_rounds and (self.grid is not None or self.simulation is not None or algorithm not in _WITH_GRID):
-            raise broken(("quorum.lateRounds", f"needs one of {', '.join(_WITH_GRID)}, without a grid and simulated clients; remove it"))
+        if quorum.late_rounds and self.excludes_late_updates:
+            raise broken(("quorum.lateRounds", f"cannot be used with {self.excludes_late_updates}; remove one of the two"))
         if quorum.min_workers > replicas:
             raise broken(("quorum.minWorkers", f"{quorum.min_workers} is above workers.replicas ({replicas}), so no round could end"))
         if quorum.min_workers > asked(quorum, replicas):

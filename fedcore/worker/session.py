@@ -186,8 +186,9 @@ class Session:
         """Upload the weights of an update with their report. If the reply has an ``upload`` id, the report has to be submitted as well."""
         session, repeated = self.id, False
         checksum, header = sum64(body), report.to_header()
-        headers = {SUM64_HEADER: checksum, **({REPORT_HEADER: header, NEXT_HEADER: "1"} if header else {})}
-        headers |= {COMPRESSION_HEADER: compression} if compression else {}
+        headers = {SUM64_HEADER: checksum, **({REPORT_HEADER: header} if header else {})}
+        # A compressed update has to hear at once that it counts, or what it has lost would be added twice.
+        headers |= {COMPRESSION_HEADER: compression} if compression else {NEXT_HEADER: "1"}
 
         def attempt() -> UploadReply:
             nonlocal repeated
