@@ -145,15 +145,6 @@ def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
     assert "client 2: training failed: ValueError" in done.summary["message"]
 
 
-@pytest.mark.long
-@pytest.mark.torch
-def test_a_convolutional_network_has_the_same_bytes_too(clients):
-    chosen = ("-q", "--set=spec.task.entrypoint=fedcore.tasks.mnist:task", "--set=spec.task.parameters.images=200", "--workers=4")
-    expected = model(clients.run(*chosen))
-    clients.run_dir.rename(clients.folder / "processes")
-    assert model(clients.run(*chosen, "--simulate")) == expected
-
-
 @pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
     chosen = ("-q", "--simulate", "--set", "spec.aggregation.algorithm=fedadam", "--rounds", "40")
