@@ -39,12 +39,7 @@ def job(apiserver, namespace):
         "apiVersion": "fedcore.dev/v1alpha1",
         "kind": "FederatedJob",
         "metadata": {"name": NAME},
-        "spec": {
-            "rounds": 20,
-            "task": {"entrypoint": "my.task:make"},
-            "workers": {"replicas": 4},
-            "security": {"secureAggregation": {"mode": "off"}},
-        },
+        "spec": {"rounds": 20, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": 4}},
     }
     apiserver.apply(manifest, namespace=namespace)
     job = Written(apiserver, namespace)

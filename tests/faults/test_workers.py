@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from datetime import datetime
 
-from support.runs import hold
-
 EIGHT = {
     "spec.workers.replicas": 8,
     "spec.quorum.percent": 75,
@@ -57,10 +55,10 @@ def test_two_of_eight_restarted_in_the_midst_of_a_round(runs):
 def test_quorum_lost_when_nobody_comes_back_in_time(runs):
     fields = {
         "spec.failurePolicy.restartBackoffSeconds": 600,
-        "spec.quorum.roundTimeoutSeconds": 6,
+        "spec.quorum.roundTimeoutSeconds": 2,
         "spec.quorum.lossGracePeriodSeconds": 1,
     }
-    done = runs.run(fields, *kills(2, 0, 1, 2), *hold(runs.folder, "drift_task:task", 2))
+    done = runs.run(fields, *kills(2, 0, 1, 2))
     assert done.exit_code == 3, done.stderr
     assert (done.summary["reason"], done.summary["rounds_completed"], done.summary["worker_restarts"]) == ("QuorumLost", 1, 0)
     assert done.rounds[0]["outcome"] in {"full", "quorum"}
@@ -70,17 +68,12 @@ def test_quorum_lost_when_nobody_comes_back_in_time(runs):
 
 
 def test_a_worker_that_can_never_work_ends_the_job_in_its_own_words(runs):
-    done = runs.run(
-        {
-            "spec.task.entrypoint": "drift_task:refusing",
-            "spec.task.parameters.values": "100",
-            "spec.failurePolicy.restartBackoffSeconds": 600,
-        }
-    )
+    done = runs.run({"spec.task.entrypoint": "drift_task:refusing", "spec.task.parameters.values": "100"})
     assert done.exit_code == 1, done.stderr
     assert (done.summary["reason"], done.summary["rounds_completed"]) == ("NonRetryableExit", 0)
     assert "worker-1 cannot take part: spec.task.parameters.values: '100' is not allowed" in done.summary["message"]
     assert done.summary["worker_restarts"] == 0
+    assert done.summary["duration_s"] < 10
 
 
 def test_a_task_that_fails_on_all_workers_ends_the_job_by_its_line(runs):

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from support.browser import Tab
-from support.runs import hold
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -16,7 +15,7 @@ spec:
   rounds: 12
   task: {entrypoint: "fedcore.tasks.mnist:numpy_task"}
   workload: {policy: fixed}
-  quorum: {percent: 60, graceSeconds: 2, lossGracePeriodSeconds: 20}
+  quorum: {percent: 60, graceSeconds: 0, lossGracePeriodSeconds: 20}
   workers: {replicas: 5}
   failurePolicy: {restartBackoffSeconds: 300}
 """
@@ -26,7 +25,7 @@ spec:
 def test_the_page_names_the_causes_of_faults_the_end_and_where_the_results_are(runs, tmp_path):
     runs.job.write_text(JOB)
     faults = [part for index in (2, 3, 4) for part in ("--kill", f"worker-{index}@6")]
-    process = runs.start("--slow", "worker-1=1000", *faults, *hold(runs.folder, "fedcore.tasks.mnist:numpy_task", 6))
+    process = runs.start("--slow", "worker-1=8", *faults)
     address = runs.wait_for(process, "run_started").split("page=")[1].strip()
     with Tab(tmp_path / "browser", address) as tab:
         tab.wait_for(r"worker-2 is missing: killed \(exit 137\), restart 1 of 3 in 300 s")

@@ -129,11 +129,7 @@ class Worker:
         return self
 
     def task(self, wait=20.0):
-        """Return the next task, or ``wait`` after so many seconds. One poll ends after five at the latest."""
-        deadline = time.monotonic() + wait
-        while (task := self.rpc.fedcore.next_task(self.session, wait))["kind"] == "wait" and time.monotonic() < deadline:
-            pass
-        return task
+        return self.rpc.fedcore.next_task(self.session, wait)
 
     def put(self, round_number, base, body, *, length=None, headers=()):
         """Upload, and return the status and the answer."""

@@ -23,7 +23,7 @@ metadata: {{name: canary}}
 spec:
   rounds: 1
   task: {{entrypoint: "canary_task:Canary"}}
-  quorum: {{percent: 1, graceSeconds: 15, roundTimeoutSeconds: 15}}
+  quorum: {{percent: 1, graceSeconds: 5, roundTimeoutSeconds: 5}}
   workers: {{replicas: {len(FAILURES)}}}
 """
 

@@ -16,7 +16,7 @@ import ssl
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, NoReturn, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NoReturn, TypeAlias
 
 from fedcore.aggregation import LONG_PIECE_BYTES, PIECE_BYTES
 from fedcore.coordinator.errors import BodyRefusedError, HttpError, IncompleteBodyError, SlowReaderError, StalledError
@@ -25,7 +25,7 @@ from fedcore.coordinator.server.connection import CONTINUE
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.request import response_head
 from fedcore.wire.checksum import Sum64
-from fedcore.wire.protocol import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
+from fedcore.wire.protocol import COMPRESSION_HEADER, REPORT_HEADER, SUM64_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.limits import Limits, MinimumRate
     from fedcore.coordinator.server.request import RequestHead
     from fedcore.coordinator.storage.spool import IncomingUpload
-    from fedcore.wire.protocol import UploadReply
 
 
 ReadPiece: TypeAlias = "Callable[[int, int], memoryview]"
@@ -288,7 +287,6 @@ class ModelCache:
         return True
 
 
-T = TypeVar("T")
 _JSON = "application/json"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 
@@ -319,21 +317,17 @@ class TransferEndpoint:
         StalledError, IncompleteBodyError
             The client is too slow, or has disconnected.
         """
-        status, reply, session = await self._count("put_upload", self._put(connection, head, round_number), lambda answer: answer[0])
-        if reply.result == "accepted" and NEXT_HEADER.lower() in head.headers:  # a long poll, which has no slot and is not timed
-            reply = reply.model_copy(update={"task": await self._app.next_task(session)})
-        body = reply.model_dump_json(exclude_none=True).encode()
-        await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
+        await self._count("put_upload", self._put(connection, head, round_number))
 
     async def get(self, connection: ClientConnection, head: RequestHead, version: int) -> None:
         """Send a version, or a range of it. Raises like `put`."""
-        await self._count("get_weights", self._get(connection, head, version), int)
+        await self._count("get_weights", self._get(connection, head, version))
 
-    async def _count(self, method: str, request: Awaitable[T], status_of: Callable[[T], int]) -> T:
+    async def _count(self, method: str, request: Awaitable[int]) -> None:
         """Count the answer to a request. Refusals with a reason are counted by the server."""
         began = time.monotonic()
         try:
-            answer = await request
+            status = await request
         except HttpError as refusal:
             if not refusal.reason:
                 self._app.answered(method, _CODES.get(refusal.status, "bad_request"), time.monotonic() - began)
@@ -343,10 +337,9 @@ class TransferEndpoint:
         except Exception:
             self._app.answered(method, "error", time.monotonic() - began)
             raise
-        self._app.answered(method, _CODES.get(status_of(answer), "error"), time.monotonic() - began)
-        return answer
+        self._app.answered(method, _CODES.get(status, "error"), time.monotonic() - began)
 
-    async def _put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> tuple[int, UploadReply, str]:
+    async def _put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> int:
         session, place = self._session(connection, head)
         length = head.body_length()
         base = head.headers.get("fedcore-base", "")
@@ -361,7 +354,9 @@ class TransferEndpoint:
                 _refuse(incoming)
             checksum = await self._receive(connection, session, length, incoming, expects_continue=head.expects_continue)
             status, reply = await self._app.finish_upload(incoming, checksum)
-        return status, reply, session
+            body = reply.model_dump_json(exclude_none=True).encode()
+            await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
+            return status
 
     @contextlib.asynccontextmanager
     async def _only(self, place: str, connection: ClientConnection) -> AsyncIterator[None]:
@@ -429,7 +424,7 @@ class TransferEndpoint:
         if head.length:
             raise HttpError(400, "a GET must not have a body")
         async with self._downloads.taken(place):
-            found = await self._app.weights(session, version, step=head.path.endswith(STEP_SUFFIX))
+            found = await self._app.weights(session, version)
             if isinstance(found, UploadRefusal):
                 _refuse(found, close=False)
             try:
@@ -462,13 +457,12 @@ class TransferEndpoint:
             await connection.send(opening + os.pread(file, length, start), self._limits.pace)
         else:
             loop = asyncio.get_running_loop()
-            cached = None if head.path.endswith(STEP_SUFFIX) else self._cache.reader(version, file, size)  # it knows one file of a version
             await loop.run_in_executor(
                 self._pool,
                 _send_file,
                 connection.sock,
                 opening,
-                cached or _read_from(file),
+                self._cache.reader(version, file, size) or _read_from(file),
                 start,
                 length,
                 lambda: loop.call_soon_threadsafe(self._app.heard, session),
