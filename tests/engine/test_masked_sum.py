@@ -210,12 +210,12 @@ def test_uploads_that_are_always_rejected_end_the_job_by_name(job):
     job.work_until(SumStep.UPLOAD, range(5))
     for _ in range(3):
         reject_upload(job, 0)
-    assert job.bottle.engine.end is None, "one worker is not needed"
+    assert job.bottle.engine.end is None, "the other four workers are still a quorum"
     reject_upload(job, 1)
     assert job.bottle.engine.end.message == "the updates of 2 of 5 workers were rejected: length: too long"
 
 
-def test_a_member_cannot_make_the_others_begin_again_for_ever(job):
+def test_a_member_that_is_unable_twice_is_not_asked_again(job):
     for _ in range(2):
         job.work_until(SumStep.SHARE, range(5))
         job.answer(4, SumAnswer(unable=True))

@@ -14,6 +14,8 @@ import xxhash
 
 from support.runs import LIMIT_SECONDS
 
+pytestmark = pytest.mark.timeout(60)
+
 
 @pytest.fixture
 def disk(tmp_path):

@@ -75,7 +75,7 @@ def client(running):
 
 
 def hurried(**more):
-    return {"pace": MinimumRate(bytes_per_second=2**20, grace_seconds=0.2), **more}
+    return {"pace": MinimumRate(bytes_per_second=2**20, grace_seconds=0.2), "head_seconds": 0.3, **more}
 
 
 def fault(answer):
@@ -147,7 +147,7 @@ def test_head_needs_no_body(client):
 
 @pytest.mark.parametrize("sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")])
 def test_slow_head_loses_the_connection(serve, sent):
-    running = serve(head_seconds=3)
+    running = serve(**hurried())
     with running.connect() as client:
         client.send(sent)
         assert client.answer() is None or running.app.refusals == ["stalled"]
@@ -299,12 +299,12 @@ def test_anonymous_bytes_are_bounded_over_all(serve):
 # -- parked polls -------------------------------------------------------------------------------------------------------------------------
 
 
-def test_two_hundred_parked_polls_are_answered(serve):
-    running = serve(head_seconds=100)  # the first waits for the handshakes of all others
+def test_two_hundred_parked_polls_are_answered(running):
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(running.connect()) for _ in range(200)]
-        for client in clients:
-            client.request("POST", "/RPC2", POLL)
+        clients = []
+        for _ in range(200):
+            clients.append(stack.enter_context(running.connect()))
+            clients[-1].request("POST", "/RPC2", POLL)  # send now: the server closes connections that stay silent
         running.until(lambda: running.app.parked == 200)
         running.release()
         assert all(parse_response(client.answer()[2]) == {"kind": "wait"} for client in clients)
