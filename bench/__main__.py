@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from bench.against import measure_against
 from bench.masks import measure_masked_round, measure_masks
 from bench.memory import measure_memory, measure_soak
+from bench.optimizers import measure_optimizers
 from bench.page import measure_page
 from bench.report import measure_report
 from bench.round import measure_round
@@ -72,6 +73,7 @@ def parser() -> argparse.ArgumentParser:
     against.add_argument("checkout", type=Path, help="folder of the other checkout")
     _size(against, workers=8, mb=0.1)
     against.add_argument("--rounds", type=int, default=100, help="number of rounds in each run (100)")
+    against.add_argument("--of", choices=["all", "coordinator"], default="all", help="whose processor time counts (all)")
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
 
     lora = benches.add_parser("lora", help="transferred bytes of a transformer with LoRA, relative to the trained weights")
@@ -97,6 +99,9 @@ def parser() -> argparse.ArgumentParser:
     transports.add_argument("--transports", nargs="+", default=["bfloat16", "int8"], help="values of spec.transport.upload (bfloat16 int8)")
     transports.add_argument("--rounds", type=int, default=10, help="number of rounds of each run (10)")
     transports.add_argument("--seeds", type=int, default=3, help="number of runs with each (3)")
+
+    optimizers = benches.add_parser("optimizers", help="accuracy of FedAvg, FedAvgM and FedAdam on unequal data")
+    optimizers.add_argument("--rounds", type=int, default=50, help="number of rounds of each run, at least 10 (50)")
 
     simulate = benches.add_parser("simulate", help="a round of simulated clients, relative to a plain loop with the same training")
     simulate.add_argument("--clients", type=int, default=1000, help="number of clients (1000)")
@@ -146,7 +151,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "report":
             return measure_report(given.workers, given.rounds, given.repeats)
         case "against":
-            return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs)
+            return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
         case "masks":
             return measure_masks(given.workers, given.mb, given.repeats, given.flower)
         case "masked-round":
@@ -161,6 +166,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_privacy(given.seeds) if given.bench == "privacy" else measure_audit(given.epsilon, given.trials)
         case "bytes":
             return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds)
+        case "optimizers":
+            return measure_optimizers(given.rounds)
         case "simulate":
             from bench.simulate import measure_simulate  # needs PyTorch
 

@@ -2,39 +2,57 @@
 
 from __future__ import annotations
 
-import json
+import resource
 import subprocess
 import tempfile
 from pathlib import Path
+from statistics import mean, median
 from typing import Any
 
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE, ROOT
-from fedcore.events import UpdateReceived
+from fedcore.events import Event, RoundClosed, RunFinished, UpdateReceived, VersionEvaluated
 from fedcore.report.run_directory import EVENTS, read_events
 
 
 def measure_transports(transports: list[str], *, rounds: int, seeds: int) -> dict[str, Any]:
-    """Train examples/numpy.yaml with each transport and seed, and return bytes and accuracy relative to complete weights."""
+    """Train examples/numpy.yaml with each transport in both directions, and return bytes and accuracy relative to complete weights."""
     runs = {name: [_train(name, seed, rounds) for seed in range(seeds)] for name in ["weights", *transports]}
     results: dict[str, Any] = {}
     for name in transports:
         pairs = list(zip(runs[name], runs["weights"], strict=True))
         results[name] = {
-            **spread("ratio", [ours["bytes"] / control["bytes"] for ours, control in pairs], 3),
+            **spread("ratio", [ours["up"] / control["up"] for ours, control in pairs], 3),
+            **spread("download_ratio", [ours["down"] / control["down"] for ours, control in pairs], 3),
             **spread("accuracy_points", [100 * (ours["accuracy"] - control["accuracy"]) for ours, control in pairs], 2),
+            **spread("round_s", [ours["round_s"] for ours in runs[name]]),
         }
-    accuracy = spread("accuracy", [run["accuracy"] for run in runs["weights"]], 4)
-    return {"bench": "bytes", "rounds": rounds, "seeds": seeds, "weights": accuracy, **results, **machine()}
+    control = spread("accuracy", [run["accuracy"] for run in runs["weights"]], 4) | spread(
+        "control_s", [run["round_s"] for run in runs["weights"]]
+    )
+    peak_mb = round(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024 / 1e6)  # of the largest process
+    return {"bench": "bytes", "rounds": rounds, "seeds": seeds, "weights": control, **results, "peak_mb": peak_mb, **machine()}
+
+
+def train_example(fields: dict[str, Any], *options: str, may_fail: bool = False) -> list[Event]:
+    """Run examples/numpy.yaml with these fields of its spec, by path, and return its events. It ``may_fail`` once it has started."""
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+        changes = (f"--set=spec.{path}={value}" for path, value in fields.items())
+        command = [*FEDCORE, "run", "examples/numpy.yaml", "--no-report", "--run-dir", folder, *changes, *options]
+        done = subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True, timeout=900)
+        if done.returncode and not (may_fail and (Path(folder) / EVENTS).exists()):
+            raise SystemExit(f"the run did not succeed: {done.stderr[-2000:]}")
+        return list(read_events(Path(folder) / EVENTS))
 
 
 def _train(transport: str, seed: int, rounds: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
-        changes = [f"spec.transport.upload={transport}", f"spec.seed={seed}"]
-        words = ["run", ROOT / "examples/numpy.yaml", "--rounds", rounds, "--run-dir", folder, *(f"--set={change}" for change in changes)]
-        subprocess.run([*FEDCORE, *map(str, words)], cwd=ROOT, check=True, capture_output=True)
-        updates = [event for event in read_events(Path(folder) / EVENTS) if isinstance(event, UpdateReceived) and event.round]
-        accuracy = json.loads((Path(folder) / "summary.json").read_text("utf-8"))["metrics"]["accuracy"]
-    size = sum(event.bytes for event in updates) / len(updates)
-    tell(f"bytes: {transport}, seed {seed}: {size / 1e3:.1f} kB an update, accuracy {accuracy:.4f}")
-    return {"bytes": size, "accuracy": accuracy}
+    ways = {"transport.upload": transport, "transport.download": "weights" if transport.startswith("fixed") else transport}
+    events = train_example({**ways, "seed": seed, "rounds": rounds, "quorum.percent": 100, "workload.policy": "fixed"})
+    found = {
+        "up": mean(event.bytes for event in events if isinstance(event, UpdateReceived)),
+        "down": next(event.bytes_sent or 0 for event in events if isinstance(event, RunFinished)),
+        "round_s": median(event.duration_s for event in events if isinstance(event, RoundClosed)),
+        "accuracy": [event.metrics["accuracy"] for event in events if isinstance(event, VersionEvaluated)][-1],
+    }
+    tell(f"bytes: {transport}, seed {seed}: {found['up'] / 1e3:.1f} kB an update, accuracy {found['accuracy']:.4f}")
+    return found

@@ -9,5 +9,7 @@ spec:
     entrypoint: fedcore.tasks.statistics:task
   aggregation:
     algorithm: concat
+  security:
+    secureAggregation: {mode: "off"}  # all see the numbers of each site
   workers:
     replicas: 3

@@ -208,7 +208,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon"})
+    omitted_if_none = frozenset({"detail", "epsilon", "counts_in"})
 
     event: Literal["update"] = "update"
     round: int
@@ -230,6 +230,8 @@ class UpdateReceived(Event):
     """Size of the uploaded file."""
     staleness_rounds: int = 0
     """How many rounds late it came."""
+    counts_in: int | None = None
+    """Round in which a stale update counts all the same, with ``quorum.lateRounds``."""
     base_version: int = 0
     """Version that it was trained from."""
     train_loss: float | None = None
@@ -292,6 +294,8 @@ class QuorumRegained(Event):
 class UpdateCompared(Event):
     """An accepted update was compared with the others of its round (``aggregation.compareUpdates``)."""
 
+    omitted_if_none = frozenset({"cell"})
+
     event: Literal["update_compared"] = "update_compared"
     round: int
     worker: str
@@ -299,6 +303,8 @@ class UpdateCompared(Event):
     """L2 norm of its difference to the base, over all trained tensors."""
     cosine: float | None = None
     """Cosine similarity of that difference and the mean of the others, from -1 to 1. Null if one of the two is zero."""
+    cell: int | None = None
+    """With secure aggregation: the worker's cell. Both numbers are then those of the cell's mean."""
 
 
 class RoundClosed(Event):

@@ -23,6 +23,7 @@ def offer(hospital):
     spec = {
         "rounds": 3,
         "task": {"entrypoint": "study:task", "parameters": {"rate": "0.1"}},
+        "security": {"secureAggregation": {"mode": "off"}},
         "workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "1-4", "publicKey": public_text(hospital)}]},
         "workload": {"maxEpochs": 2},
     }

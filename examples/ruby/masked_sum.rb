@@ -16,8 +16,8 @@ class MaskedSum
 
   def initialize(welcome)
     @run, @index, @workers, @grid = welcome.values_at("run_id", "index", "replicas", "grid")
-    @fewest = [welcome["masking"]["minimum_cohort"], 3].max
     @colluding = [welcome["masking"]["colluding"], 1].max
+    @fewest = [welcome["masking"]["minimum_cohort"], @colluding + 2].max
     @identity = OpenSSL::PKey.generate_key("ED25519")
     @signed_round = 0
   end
@@ -81,10 +81,13 @@ class MaskedSum
 
   def join(members, threshold)
     demand(members.include?(@offer), "old_cohort")
-    known = members.all? { |one| (0...@workers).include?(one["index"]) && signed?(one, one["signature"], keys_text(one)) }
+    known = members.all? { |one| signed?(one, one["signature"], keys_text(one)) }
     demand(known && members.uniq { |one| one["index"] } == members, "unknown_key")
+    cells = (@workers + 31) / 32
+    cell = (@index % cells...@workers).step(cells).to_a
+    demand(members.all? { |one| cell.include?(one["index"]) }, "other_cell")
     places = members.map { |one| one["signer"] }.tally.values
-    demand(places.size >= @fewest && threshold.between?((@workers + places.max(@colluding).sum) / 2 + 1, members.size), "small_cohort")
+    demand(places.size >= @fewest && threshold.between?((cell.size + places.max(@colluding).sum) / 2 + 1, members.size), "small_cohort")
     @members, @threshold = members, threshold
     @polynomials = %w[pair own].map { |name| [*Array.new(threshold - 1) { SecureRandom.random_number(PRIME) }, @secrets[name]] }
   end

@@ -94,6 +94,7 @@ class Worker
       @last = [key, *trained]
     end
     _, report, base, model = @last
+    report.delete("train_loss") if @sum # this worker masks no metrics, so it tells none
     reply = call("submit", task["round"], report.merge(encode(task["round"], base, model)))
     warn "round #{task['round']}: #{reply['result']} #{reply['reason']}"
     @last = nil if reply["result"] == "rejected"

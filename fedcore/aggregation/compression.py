@@ -3,6 +3,9 @@
 The difference is rounded and not the weights, because most steps are much smaller than the weights, and would be lost. What rounding has
 taken away is added to the next update (`Packer`), so that small changes are only late.
 
+Downloads are differences too. There the new version itself is rounded (`StepRounder`), so that all have the same bytes, whether they have
+downloaded the version or the step to it.
+
 References
 ----------
 Seide, Fu, Droppo, Li and Yu, 1-Bit Stochastic Gradient Descent and its Application to Data-Parallel Distributed Training of Speech DNNs,
@@ -13,11 +16,13 @@ Karimireddy, Rebjock, Stich and Jaggi, Error Feedback Fixes SignSGD and other Gr
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedcore.aggregation.dtypes import DTYPES, DtypeKind, dtype_of
+from fedcore.aggregation.errors import InvalidResultError
+from fedcore.aggregation.model_file import VersionWriter
 from fedcore.aggregation.roles import Role
 
 if TYPE_CHECKING:
@@ -26,8 +31,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.dtypes import Dtype, Raw
-    from fedcore.aggregation.model_file import BaseVersion
+    from fedcore.aggregation.model_file import BaseVersion, Write
     from fedcore.aggregation.safetensors_header import Layout
+    from fedcore.aggregation.update_validator import Checked
     from fedcore.wire.protocol import Compression
 
 SCALED_VALUES = 1024
@@ -47,6 +53,15 @@ class _Piece:
     dtype: Dtype
     packed: bool
     """Whether they are sent as a difference. Values that are not trained, or have few bits anyway, are sent as they are."""
+
+    def read(self, base: BaseVersion) -> Raw:
+        """Return the values that a version has here."""
+        return base.values(self.index, self.start * self.dtype.size, np.empty(self.count, self.dtype.unsigned))
+
+    def view(self, layout: Layout, file: memoryview) -> Raw:
+        """Return the values that a complete file has here."""
+        offset = layout.header_bytes + layout.tensors[self.index].offset + self.start * self.dtype.size
+        return np.frombuffer(file, self.dtype.unsigned, self.count, offset)
 
     def size(self, kind: Compression) -> int:
         """Return the number of bytes that are sent."""
@@ -113,17 +128,16 @@ class Packer:
         """Return the body of an upload. ``base`` and ``update`` are complete files with this layout."""
         body, self._pending = bytearray(), {}
         for piece in _pieces(layout, self.kind):
-            offset = layout.header_bytes + layout.tensors[piece.index].offset + piece.start * piece.dtype.size
-            old, new = (np.frombuffer(file, piece.dtype.unsigned, piece.count, offset) for file in (base, update))
+            old, new = piece.view(layout, base), piece.view(layout, update)
             if not piece.packed:
                 body += new.tobytes()
                 continue
             with np.errstate(all="ignore"):  # the coordinator refuses what is not finite
-                before, place = piece.dtype.doubles(old)[0], (piece.index, piece.start)
-                wanted = piece.dtype.doubles(new)[0] - before + self._lost.get(place, 0.0)
+                place = piece.index, piece.start
+                wanted = piece.dtype.subtract(new, old) + self._lost.get(place, 0.0)
                 sent = _round(wanted, self.kind)
-                moved = piece.dtype.doubles(_move(old, memoryview(sent), piece, self.kind))[0]
-                self._pending[place] = (before + wanted - moved).astype(np.float32)
+                moved = piece.dtype.subtract(_move(old, memoryview(sent), piece, self.kind), old)
+                self._pending[place] = (wanted - moved).astype(np.float32)
             body += sent
         return memoryview(body)
 
@@ -166,7 +180,68 @@ class Unpacker:
             if not piece.packed:
                 yield memoryview(part)
                 continue
-            old: Any = np.empty(piece.count, piece.dtype.unsigned)
-            self._base.read(piece.index, piece.start * piece.dtype.size, old.view(np.uint8).data)
             with np.errstate(all="ignore"):
-                yield _move(old, memoryview(part), piece, self._kind).view(np.uint8).data
+                yield _move(piece.read(self._base), memoryview(part), piece, self._kind).view(np.uint8).data
+
+
+class StepRounder:
+    """Rounds a new version, while it is written, to the base and a difference with fewer bits: the step.
+
+    Parameters
+    ----------
+    base : BaseVersion
+        The version before, which has the same tensors.
+    kind : str
+        See `Compression`.
+    write_version, write_step : callable
+        Take the rounded version, and the step in the format of an upload.
+    """
+
+    def __init__(self, base: BaseVersion, kind: Compression, write_version: Write, write_step: Write) -> None:
+        self._base = base
+        self._kind = kind
+        self._version = VersionWriter(base.layout, write_version)
+        self._write_step = write_step
+        self._header_left = self._version.layout.header_bytes
+        self._rest = bytearray()
+        self._pieces = _pieces(base.layout, kind)
+        self._next = next(self._pieces, None)
+
+    def write(self, part: memoryview) -> None:
+        """Take the next bytes of the version as it was computed.
+
+        Raises
+        ------
+        InvalidResultError
+            A rounded value is beyond its dtype.
+        """
+        self._rest += part[self._header_left :]
+        self._header_left = max(self._header_left - part.nbytes, 0)
+        while (piece := self._next) is not None and len(self._rest) >= (size := piece.count * piece.dtype.size):
+            sent = memoryview(self._rest[:size])
+            del self._rest[:size]
+            new = np.frombuffer(sent, piece.dtype.unsigned)
+            if piece.packed:
+                with np.errstate(all="ignore"):
+                    old = piece.read(self._base)
+                    sent = memoryview(_round(piece.dtype.subtract(new, old), self._kind))
+                    new = _move(old, sent, piece, self._kind)
+                if not np.isfinite(piece.dtype.subtract(new, old)).all():
+                    raise InvalidResultError(f"tensor {self._base.layout.tensors[piece.index].name!r} is too large for transport.download")
+            self._write_step(sent)
+            self._version.append(piece.index, new)
+            self._next = next(self._pieces, None)
+
+    def finish(self) -> Checked:
+        """Return what a check of the rounded version would."""
+        return self._version.finish()
+
+
+def apply_step(layout: Layout, base: bytes, step: memoryview, kind: Compression) -> bytearray:
+    """Return the file of the next version, from the complete file of a base with this layout, and a step of `packed_size`."""
+    file = bytearray(layout.encode())
+    for piece in _pieces(layout, kind):
+        sent, step = step[: piece.size(kind)], step[piece.size(kind) :]
+        with np.errstate(all="ignore"):
+            file += _move(piece.view(layout, memoryview(base)), sent, piece, kind).data if piece.packed else sent
+    return file

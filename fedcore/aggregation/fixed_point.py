@@ -84,16 +84,18 @@ def pack(words: Words, width: int) -> NDArray[Any]:
     """Return the words as they are sent."""
     packed = np.empty(words.size, _PACKED[width])
     if width == 40:
-        packed["low"], packed["high"] = words.astype(np.uint32), (words >> np.uint64(32)).astype(np.uint8)
+        packed["low"], packed["high"] = words, words >> np.uint64(32)
     else:
-        packed[:] = words.astype(packed.dtype)
+        packed[:] = words
     return packed
 
 
 def unpack(body: memoryview, width: int) -> Words:
     """Return the words of a part of an upload."""
-    packed = np.frombuffer(body, _PACKED[width])
-    return packed["low"] | packed["high"].astype(np.uint64) << np.uint64(32) if width == 40 else packed.astype(np.uint64)
+    if width != 40:
+        return np.frombuffer(body, _PACKED[width]).astype(np.uint64)
+    # Eight bytes at every fifth: three of them are of the next word, and land in the bits that mean nothing.
+    return np.ndarray(body.nbytes // 5, "<u8", b"".join((body, bytes(3))), strides=(5,)).astype(np.uint64)
 
 
 def signed(words: Words, width: int) -> NDArray[np.int64]:
@@ -245,7 +247,7 @@ class FixedMean:
         NoUpdatesError
             There are no updates.
         InvalidResultError
-            A mean is beyond its dtype.
+            A mean is beyond its dtype, or beyond what checked updates can give.
         """
         if not self.count + len(last):
             raise NoUpdatesError("there is no mean without updates")
@@ -253,6 +255,7 @@ class FixedMean:
         return self._pieces()
 
     def _pieces(self) -> Iterator[MeanPiece]:
+        most = self.samples * (math.ldexp(self._grid.max_change, -self._grid.exponent) * (1 + 2**-40) + 1)  # with what rounding adds
         end = 0
         for index, tensor in enumerate(self._base.layout.tensors):
             dtype = dtype_of(tensor)
@@ -260,6 +263,9 @@ class FixedMean:
                 raw = np.empty(min(PIECE_WORDS, tensor.values - start), dtype.unsigned)
                 self._base.read(index, start * dtype.size, raw.view(np.uint8).data)
                 sums = signed(self.sums[end : end + raw.size], self._grid.width)
+                if dtype.kind is DtypeKind.FLOAT and max(int(sums.max()), -int(sums.min())) > most:
+                    text = f"the mean of tensor {tensor.name!r} changes by more than transport.maxChange ({self._grid.max_change:g})"
+                    raise InvalidResultError(f"{text}: a worker has sent wrong words or masks")
                 try:
                     with np.errstate(over="raise"):
                         self._move(dtype, raw, sums)

@@ -7,21 +7,22 @@ wait are added in the same pass that writes the new version.
 from __future__ import annotations
 
 import asyncio
+import mmap
 import os
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace
-from fedcore.aggregation.differences import Comparison, compare_updates
+from fedcore.aggregation import ALGORITHMS, BaseVersion, Checked, MemoryBudget, PartialSum, StoredFile, UpdateFile, Workspace, check_file
+from fedcore.aggregation.compression import StepRounder
+from fedcore.aggregation.differences import Comparison, WordSum, clip_update, compare_sums, compare_updates, rebase_update
 from fedcore.aggregation.fixed_point import count_bytes
 from fedcore.aggregation.model_file import has_dtype, write_widened
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.file_fingerprint import hash_file
-from fedcore.secure_aggregation.opening import open_masks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.masked_sum import MaskedSum
     from fedcore.spec import Aggregation as AggregationSpec
-    from fedcore.wire.protocol import Grid
+    from fedcore.wire.protocol import Compression, Grid
 
 
 _MAX_LANES = 4
@@ -74,6 +75,8 @@ class Aggregator:
         Where to keep masked sums, if updates are masked.
     simulated : bool
         Whether uploads are sums of the updates of simulated clients, which the workers have checked.
+    download : str, optional
+        How the steps from version to version are rounded, if they are.
     """
 
     def __init__(
@@ -85,11 +88,14 @@ class Aggregator:
         held: HeldSums | None = None,
         *,
         simulated: bool = False,
+        download: Compression | None = None,
     ) -> None:
         self._simulated = simulated
+        self._download = download
         self._algorithm = ALGORITHMS[spec.algorithm]
         self._parameters = spec.parameters
         self._compares = spec.compare_updates
+        self._clip_norm = spec.clip_norm if grid is None else None
         self._versions = versions
         self._release = release
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
@@ -100,6 +106,10 @@ class Aggregator:
         self._stored: StoredVersion | None = None
         self._waiting: list[tuple[Upload, UpdateFile]] = []
         self._kept: list[tuple[Upload, UpdateFile]] = []
+        self._late: list[tuple[Upload, UpdateFile]] = []
+        """Updates for a round that has closed. They are added when the next one does."""
+        self._bases: dict[int, StoredVersion] = {}
+        """By round: the bases of the newest and the one before."""
         self._merging: asyncio.Task[None] | None = None
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
@@ -108,11 +118,18 @@ class Aggregator:
     def begin(self, stored: StoredVersion) -> None:
         """Start the next round from this version."""
         self._stored = stored
+        self._bases = {number: one for number, one in self._bases.items() if number == stored.version} | {stored.version + 1: stored}
         self.base = BaseVersion(stored.checked, _open(stored.path))
         unlimited = self._simulated or self._algorithm.keeps_updates or self._workspace.grid is not None
         self._budget = None if unlimited else MemoryBudget(stored.checked, like_base=self._algorithm.builds_on_base)
         state = None if stored.optimizer is None else StoredFile(stored.optimizer, _open(stored.optimizer_path))
         self._aggregation = self._algorithm.begin(self.base, self._parameters, state, self._workspace)
+
+    def base_of(self, round_number: int) -> BaseVersion:
+        """Return the base of the newest round, or of the one before."""
+        stored = self._bases[round_number]
+        assert self.base is not None
+        return self.base if stored is self._stored else BaseVersion(stored.checked, _open(stored.path))
 
     def refusal(self, upload: Upload) -> str | None:
         """Return why there is no memory for the sums with this update, or None."""
@@ -125,11 +142,11 @@ class Aggregator:
             return count_bytes(self.base.layout, grid.width), "the job's grid"
         return self._algorithm.size_limit(self.base.layout, self._parameters)
 
-    def merge(self, upload: Upload, worker: str, samples: int, index: int) -> None:
+    def merge(self, upload: Upload, worker: str, samples: int, index: int, *, late: bool = False) -> None:
         """Add an update; return at once. If one cannot be added, no later one is, and `close` raises the error."""
         kind = PartialSum if self._simulated else UpdateFile
         update = kind(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
-        self._waiting.append((upload, update))
+        (self._late if late else self._waiting).append((upload, update))
         if self._budget is not None:
             self._budget.add(upload.checked)
         if self._merging is None or (self._merging.done() and self._merging.exception() is None):
@@ -143,8 +160,9 @@ class Aggregator:
     async def _begin_again(self, merging: asyncio.Task[None] | None, forgotten: Sequence[Upload]) -> None:
         if merging is not None:
             await merging
-        for upload in forgotten:
+        for upload in (*forgotten, *(upload for upload, _ in self._kept)):
             self._release(upload)
+        self._kept.clear()
         assert self._stored is not None
         self.begin(self._stored)
         await self._merge_waiting()
@@ -174,13 +192,34 @@ class Aggregator:
         loop = asyncio.get_running_loop()
         while self._waiting:
             batch, self._waiting = self._waiting, []
-            assert self._aggregation is not None
-            await loop.run_in_executor(self._thread, self._aggregation.add, *(update for _, update in batch))
+            await loop.run_in_executor(self._thread, self._add, batch)
             for upload, update in batch:
                 if self._algorithm.keeps_updates or self._compares:
                     self._kept.append((upload, update))
                 else:
                     self._release(upload)
+
+    def _add(self, batch: Sequence[tuple[Upload, UpdateFile]], *, late: bool = False) -> None:
+        assert self._aggregation is not None
+        self._aggregation.add(*(self._adjust(*pair, late=late) for pair in batch))
+
+    def _adjust(self, upload: Upload, update: UpdateFile, *, late: bool = False) -> UpdateFile:
+        """Move a late update to the current base, and clip one that its worker has not clipped. Both happen in its file."""
+        if not late and self._clip_norm is None:
+            return update
+        assert self.base is not None
+        assert self._stored is not None
+        body, layout = upload.file.map(), update.checked.layout
+        if late:
+            rebase_update(layout, body, self.base_of(upload.round), self.base)
+        if self._clip_norm is not None:
+            with self._stored.path.open("rb") as file:
+                base = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            if clip_update(self.base.layout, base, body, self._clip_norm, layout) <= self._clip_norm and not late:
+                return update
+        checked = check_file(update.readinto_at, body.nbytes, any_values=True)  # exact sums need the exponents of the new values
+        assert isinstance(checked, Checked)
+        return replace(update, checked=checked)
 
     def close(
         self, version: int, state: Mapping[str, Any], sync: Callable[[], None], masked: MaskedSum | None = None
@@ -208,11 +247,13 @@ class Aggregator:
             The masks cannot be removed.
         """
         last, self._waiting = self._waiting, []  # now, and not when the coroutine starts: `_merge_waiting` would take them first
-        return self._close(last, version, state, sync, masked)
+        late, self._late = self._late, []
+        return self._close(last, late, version, state, sync, masked)
 
     async def _close(
         self,
         last: Sequence[tuple[Upload, UpdateFile]],
+        late: Sequence[tuple[Upload, UpdateFile]],
         version: int,
         state: Mapping[str, Any],
         sync: Callable[[], None],
@@ -220,9 +261,14 @@ class Aggregator:
     ) -> WrittenVersion:
         if self._merging is not None:
             await self._merging
-        updates = [update for _, update in last]
-        written = await asyncio.get_running_loop().run_in_executor(self._thread, self._write, version, state, updates, sync, masked)
-        for upload, _ in (*self._kept, *last):
+
+        def write() -> WrittenVersion:
+            if late:
+                self._add(late, late=True)
+            return self._write(version, state, [self._adjust(*pair) for pair in last], sync, masked)
+
+        written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
+        for upload, _ in (*self._kept, *last, *late):
             self._release(upload)
         self._kept.clear()
         self.begin(written.stored)
@@ -264,22 +310,43 @@ class Aggregator:
             return calls[0]  # the caller runs it when it waits; a thread would take longer
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
+    def _write_rounded(self, version: int, kind: Compression, finish: Callable[[Write], Checked], write: Write) -> Checked:
+        assert self.base is not None
+        with self._versions.step_path(version).open("wb") as step:
+            rounder = StepRounder(self.base, kind, write, lambda part: step.writelines([part]))
+            finish(rounder.write)
+        return rounder.finish()
+
+    def _compare(self, updates: list[UpdateFile], masked: MaskedSum | None) -> list[Comparison]:
+        assert self.base is not None
+        if self._workspace.grid is None:
+            return compare_updates(self.base, updates)
+        if not updates:  # after a restart there is only their sum
+            return []
+        at = {update.index: update for update in updates}
+        if masked is None:
+            sums = [WordSum([at[index]]) for index in sorted(at)]
+        else:
+            sums = [WordSum([at[i] for i in part.among(at)], masked.open_masks(part).apply, part.cell.number) for part in masked.parts]
+        return compare_sums(self.base.layout, self._workspace.grid, sums)
+
     def _write(
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None], masked: MaskedSum | None
     ) -> WrittenVersion:
         assert self._aggregation is not None
         if masked is not None:
             assert self._workspace.words is not None
-            open_masks(masked.cohort, masked.counted, masked.shares).apply(self._workspace.words)
+            for part in masked.parts:
+                masked.open_masks(part).apply(self._workspace.words)
         aggregation = self._aggregation
         waited = self._versions.waited_s
         began = summed = time.monotonic()
-        assert self.base is not None
-        compared = compare_updates(self.base, [*(update for _, update in self._kept), *last]) if self._compares else []
+        compared = self._compare([*(update for _, update in self._kept), *last], masked) if self._compares else []
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed
-            checked = aggregation.finish(write, write_state if self._algorithm.keeps_state else None, last=last)
+            finish = partial(aggregation.finish, write_state=write_state if self._algorithm.keeps_state else None, last=last)
+            checked = finish(write) if self._download is None else self._write_rounded(version, self._download, finish, write)
             summed = time.monotonic()
             return checked
 

@@ -19,6 +19,7 @@ from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload
 from fedcore.engine import messages as msg
+from fedcore.engine.engine import Stage
 from fedcore.engine.reasons import Rejection, Result
 from fedcore.log import log_event, log_repeated
 from fedcore.offers import Offer, SiteReport, sign_offers
@@ -36,6 +37,8 @@ from fedcore.wire.protocol import (
     JobStatus,
     Message,
     SubmitReply,
+    TaskKind,
+    TaskOrder,
     UpdateReport,
     UploadReply,
 )
@@ -56,6 +59,8 @@ _STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Resul
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
 _BUSY_SECONDS = 2
+_NEXT_TASK_SECONDS = 0.1
+"""Longest delay of the answer to an upload. In rounds that take longer, one more call does not matter."""
 _LOGGED_CHARS = 200
 
 Parsed = TypeVar("Parsed", bound=BaseModel)
@@ -216,13 +221,13 @@ class Api:
         self.sent(size)
         return body
 
-    async def weights(self, session: str, version: int) -> ModelFile | UploadRefusal:
-        """Return the file of a version."""
+    async def weights(self, session: str, version: int, *, step: bool = False) -> ModelFile | UploadRefusal:
+        """Return the file of a version, or of the step to it."""
         self.heard(session)
-        path = self._runtime.versions.path(version)
+        path = self._runtime.versions.step_path(version) if step else self._runtime.versions.path(version)
         if not path.is_file():
             return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} does not exist any more"))
-        return ModelFile(path, f"v{version}")
+        return ModelFile(path, f"step{version}" if step else f"v{version}")
 
     # -- uploads ---------------------------------------------------------------------------------------------------------------------------
 
@@ -245,7 +250,7 @@ class Api:
             return UploadRefusal(409, UploadReply(result=answer.result, reason=answer.reason))
         spec = runtime.engine.spec
         # The sum of simulated clients has other tensors than the base. It is checked when it is merged.
-        version = None if round_number == 0 or spec.simulation is not None else runtime.aggregator.base
+        version = None if round_number == 0 or spec.simulation is not None else runtime.aggregator.base_of(round_number)
         compression = spec.compression if version is not None and headers.compression else None
         if headers.compression != (compression or ""):
             text = (
@@ -302,6 +307,11 @@ class Api:
             return 401, UploadReply(result=FaultCode(fault.code).name.lower(), reason=fault.message)
         reply = reply.model_copy(update={"upload": "", "result": answer["result"], "reason": answer.get("reason", "")})
         return _STATUS[Result(reply.result)], reply
+
+    async def next_task(self, session: str) -> TaskOrder | None:
+        """Return the next task of a worker whose update was accepted, if there is one within a moment."""
+        task = await self._runtime.call(lambda ticket: msg.RequestTask(session, ticket, _NEXT_TASK_SECONDS))
+        return task if isinstance(task, TaskOrder) and task.kind is not TaskKind.WAIT else None
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Forget an update whose body is incomplete or was refused; return the answer to a refused one."""
@@ -366,19 +376,24 @@ class Api:
         """Check signatures, so that a worker that is broken or hostile does not make the others refuse the sum."""
         engine = self._runtime.engine
         worker = engine.members.find(session)
-        if isinstance(worker, msg.Fault) or not engine.round_open:
+        if isinstance(worker, msg.Fault) or not (engine.round_open or engine.stage is Stage.MEASURING):
             return True  # the engine refuses the answer
         if answer.offer is not None:
             offer = answer.offer
-            return offer.index == worker.index and is_signed(offer.signer, offer.signature, offer.text(engine.sum_context))
-        if answer.signature is not None and engine.sum is not None and (member := engine.sum.cohort.by_index.get(worker.index)) is not None:
-            return is_signed(member.signer, answer.signature, engine.sum.cohort.counted_text(engine.sum.counted))
+            is_own = offer.index == worker.index and engine.spec.workers.site_keys.get(worker.index) in {None, offer.signer}
+            return is_own and is_signed(offer.signer, offer.signature, offer.text(engine.sum_context))
+        if answer.signature is not None and engine.sum is not None and (part := engine.sum.part_of(worker.index)) is not None:
+            return is_signed(
+                part.cohort.by_index[worker.index].signer, answer.signature, part.cohort.counted_text(part.among(engine.sum.counted))
+            )
         return True
 
     def _check_report(self, session: str, report: UpdateReport, upload: Upload | None, round_number: int) -> tuple[Rejection | None, str]:
         """Make the checks that need both the body and the report, or return which one the worker has made."""
         if report.rejection is not None:
             return report.rejection, report.detail
+        if report.sum is not None and self._runtime.engine.spec.masking is None:
+            return Rejection.HEADER, "it is for a masked sum, and the job has none"
         if report.sum is not None and not self._is_signed(session, report.sum):
             return Rejection.HEADER, "it is not signed with the key of this worker for the open round and its base"
         if not report.upload or (round_number == 0 and upload is not None):

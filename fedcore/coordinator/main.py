@@ -35,7 +35,7 @@ from fedcore.coordinator.storage.spool import Spool
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.engine import Engine
 from fedcore.engine.reasons import EndReason
-from fedcore.events import CoordinatorResumed, Listening, RunStarted, SpecChanged
+from fedcore.events import CoordinatorResumed, Listening, RunStarted, SpecChanged, VersionEvaluated
 from fedcore.file_fingerprint import fingerprint, hash_file
 from fedcore.log import log_event, log_failure
 from fedcore.options import is_loopback
@@ -234,6 +234,9 @@ class _Coordinator:
         sums = None if job.spec.masking is None or job.spec.grid is None else HeldSums(options.run_dir / SUM, job.spec.grid.width)
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
+            for event in event_log.past:  # the last evaluation is in no checkpoint
+                if isinstance(event, VersionEvaluated) and event.version == saved.version:
+                    saved = saved.model_copy(update={"metrics": dict(event.metrics), "metrics_version": event.version})
         engine = Engine(
             job.spec,
             run_id,

@@ -89,7 +89,15 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         simulated = engine.spec.simulation is not None
-        self.aggregator = Aggregator(engine.spec.aggregation, versions, self._release, engine.spec.grid, held, simulated=simulated)
+        self.aggregator = Aggregator(
+            engine.spec.aggregation,
+            versions,
+            self._release,
+            engine.spec.grid,
+            held,
+            simulated=simulated,
+            download=engine.spec.download_compression,
+        )
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         self._tickets = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -190,10 +198,10 @@ class Runtime:
                     call.set_result(reply)
             case Event():
                 self._record(effect)
-            case msg.Merge(upload_id, worker, samples, index):
+            case msg.Merge(upload_id, worker, samples, index, late):
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index)
+                self.aggregator.merge(upload, worker, samples, index, late=late)
             case msg.HoldSum(state):
                 self._background(self._hold(state))
             case msg.ForgetUpdates():
@@ -253,10 +261,10 @@ class Runtime:
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
-        self.uploads.drop_older(stored.version + 1)
+        self.uploads.drop_older(stored.version + 1 - self.engine.spec.quorum.late_rounds)
         if self.engine.end is None:
-            for worker, norm, cosine in written.compared:
-                self._record(UpdateCompared(round=stored.version, worker=worker, norm=norm, cosine=cosine))
+            for compared in written.compared:
+                self._record(UpdateCompared(round=stored.version, **compared._asdict()))
         seconds = written.aggregation_s, written.checkpoint_s, written.fsync_s
         self.handle(msg.VersionWritten(stored.version, stored.base, stored.size_bytes, *seconds, written.sha256))
 

@@ -35,9 +35,9 @@ from fedcore.engine.failures import Failure, Failures
 from fedcore.engine.long_polls import Parked, PollKind, Polls
 from fedcore.engine.masked_sum import MaskedSum, SumProgress
 from fedcore.engine.membership import MISSED_HEARTBEATS, Members, Worker, heartbeat_seconds
-from fedcore.engine.quorum import QuorumMet, asked, grace_seconds, opening_threshold, required
+from fedcore.engine.quorum import QuorumMet, asked, grace_seconds, required
 from fedcore.engine.reasons import EXIT_CODE, SUCCESSES, EndReason, Outcome, Phase, Rejection, Result
-from fedcore.engine.round import Answered, Participant, Round, acceptable, is_due, weighted_mean
+from fedcore.engine.round import Answered, Participant, Round, acceptable, as_evaluations, is_due, weighted_mean
 from fedcore.engine.seeds import draw_order, init_seed, task_seed
 from fedcore.engine.share_limit import most_samples
 from fedcore.engine.simulation import deal_all, deal_round
@@ -63,7 +63,7 @@ from fedcore.events import (
     WorkerLost,
     WorkerRegistered,
 )
-from fedcore.secure_aggregation.cohort import SumCohort, SumContext
+from fedcore.secure_aggregation.cohort import SumContext
 from fedcore.spec.models import DEFINING_PARTS
 from fedcore.text import first_names
 from fedcore.wire.protocol import (
@@ -83,7 +83,7 @@ from fedcore.wire.protocol import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable, Mapping
 
     from fedcore.spec import Spec
     from fedcore.wire.protocol import Hello, SumAnswer
@@ -172,7 +172,10 @@ class Engine:
         self._size_bytes = 0
         self._sha256 = ""
         self.sum: MaskedSum | None = None
-        """The masked sum of the open round, once there is one."""
+        """The masked sum of the open round, or of the last evaluation, once there is one."""
+        self._cells = spec.cells
+        self._final_offers: dict[int, SumAnswer] = {}
+        """Keys for the masked sum of the last evaluation, by index."""
         self._uploads: dict[int, tuple[Worker, msg.SubmitUpdate, float]] = {}
         """Masked updates by index, with the time of their arrival. They are recorded when they count."""
         self._outcome = Outcome.FULL
@@ -183,7 +186,8 @@ class Engine:
         self._failures = Failures()
         self._polls = Polls()
         self._timeouts: list[tuple[float, str]] = []
-        self._last_counted: tuple[int, str, frozenset[int]] = (0, "", frozenset())
+        self._closed: Round | None = None
+        """The round that this coordinator has closed last."""
         self._initializer: int | None = None
         self._declined_init: set[int] = set()
         """Workers that have declined to create the initial weights since the deadline was set."""
@@ -406,11 +410,12 @@ class Engine:
             return True
         replicas = self.spec.workers.replicas
         gone = self._gone
-        if replicas - len(gone) < self.required:
+        if gone and self._count_usable(set(range(replicas)) - {worker.index for worker in gone}) < self.required:
             last = gone[-1]
+            needed = f"{self.required} are required" if replicas - len(gone) < self.required else "the masked sums need them"
             self._fail(
                 last.reason,
-                f"{len(gone)} of {replicas} workers have failed for good, but {self.required} are required: {last.message}",
+                f"{len(gone)} of {replicas} workers have failed for good, but {needed}: {last.message}",
                 now,
             )
             return True
@@ -418,7 +423,7 @@ class Engine:
             self._fail(
                 EndReason.QUORUM_LOST,
                 f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: {self.members.live_count} workers live, {self.required} required,"
-                f" {self.round.accepted if self.round and self.round_open else 0} updates in",
+                f" {self.round.accepted if self.round and self.round_open else 0} updates in{self._describe_short_cell()}",
                 now,
             )
             return True
@@ -467,6 +472,7 @@ class Engine:
             total=aggregation.total or None,
             clip_norm=aggregation.clip_norm,
             compression=self.spec.compression,
+            steps=True if self.spec.download_compression else None,
             grid=self.spec.grid,
             masking=self.spec.masking,
             privacy=self.spec.privacy_plan,
@@ -680,11 +686,12 @@ class Engine:
         if self.spec.privacy is not None and self._end_if_budget_spent(current, now):
             return True
         self._replace_dropouts(current, now)
-        if current.accepted >= self.required and current.quorum_at is None:
+        usable = self._count_usable(current.counted)
+        if usable >= self.required and current.quorum_at is None:
             current.quorum_at = now
             waited = now - (current.first_accepted_at or now)
             self._record(QuorumReached(round=current.number, wait_s=rounded(waited)))
-        elif current.accepted < self.required:
+        elif usable < self.required:
             current.quorum_at = current.grace_at = None  # the required number was raised meanwhile
         if current.quorum_at is not None:
             grace = grace_seconds(self.spec.quorum, current.quorum_at - current.opened_at)
@@ -695,7 +702,7 @@ class Engine:
                 return True
         if self._deadline_passed(now):
             current.deadlines_missed += 1
-            self._miss_deadline(current.number, current.accepted, now)
+            self._miss_deadline(current.number, usable, now)
             for index, participant in current.participants.items():
                 participant.ask_again()
                 worker = self.members.at(index)
@@ -708,7 +715,7 @@ class Engine:
         replicas = self.spec.workers.replicas
         spent = {index for index, one in current.participants.items() if one.answered is Answered.OUT_OF_BUDGET and index < replicas}
         unable = spent | {worker.index for worker in self._gone if worker.index not in current.counted}
-        if replicas - len(unable) >= self.required:
+        if not spent or self._count_usable(set(range(replicas)) - unable) >= self.required:
             return False
         names = first_names([self.members.names[index] for index in sorted(spent)], 5)
         message = f"round {current.number} would exceed the privacy budget of {names}, and needs {self.required} of {replicas} workers"
@@ -732,7 +739,7 @@ class Engine:
         if current.evaluations:
             self._closing_events.append(self._evaluated(current.number - 1, current.evaluations))
         self._closing_events.append(self._round_closed(current, outcome, stragglers, now))
-        self._last_counted = (current.number, current.base, frozenset(current.counted))
+        self._closed = current
         closing = [[event.event, event.fields()] for event in self._closing_events]
         self._out.append(msg.WriteVersion(current.number, {**self._checkpoint(current.number), "closed": closing}, self.sum))
         self.sum = None
@@ -807,17 +814,33 @@ class Engine:
 
     @property
     def sum_context(self) -> SumContext:
-        """What the keys for the open round are for."""
+        """What the keys for the next sum are for."""
         assert self.spec.grid is not None
         grid = self.spec.grid
-        return SumContext(run=self.run_id, round=self.current_round, base=self._sha256, width=grid.width, exponent=grid.exponent)
+        return SumContext(run=self.run_id, round=(self.version or 0) + 1, base=self._sha256, width=grid.width, exponent=grid.exponent)
+
+    def _count_usable(self, indexes: Collection[int]) -> int:
+        """Return the number of these workers, without those that are too few in their cell for a masked sum."""
+        if not self._cells:
+            return len(indexes)
+        among = set(indexes)
+        return sum(len(cell.members(among)) for cell in self._cells)
+
+    def _describe_short_cell(self) -> str:
+        """Return the end of a message that names a cell whose updates cannot be added up, if there is one."""
+        counted = set() if self.round is None else set(self.round.counted)
+        cell = next((cell for cell in self._cells if not cell.members(counted)), None)
+        if cell is None:
+            return ""
+        absent = first_names([f"worker-{index}" for index in cell.organisations if index not in counted], 5)
+        return f"; a masked sum needs {cell.threshold} workers of {cell.minimum_cohort} organisations, and lacks {absent}"
+
+    def _make_sum(self, offers: Mapping[int, SumAnswer]) -> MaskedSum:
+        return MaskedSum.begin(self._cells, self.sum_context, offers, self.spec.security.secure_aggregation.colluding)
 
     def _begin_sum(self, current: Round, outcome: Outcome, now: float) -> None:
         """Let the workers that have trained add up their updates."""
-        assert self.spec.masking is not None
-        members = tuple(current.offers[index] for index in sorted(current.counted))
-        threshold = opening_threshold(self.spec.workers.replicas, [one.signer for one in members], self.spec.masking.colluding)
-        self.sum = MaskedSum(SumCohort(context=self.sum_context, threshold=threshold, members=members))
+        self.sum = self._make_sum({index: current.offers[index] for index in current.counted})
         self._outcome, self._uploads = outcome, {}
         current.grace_at = None
         self._enter(Stage.SUMMING, now)
@@ -834,7 +857,7 @@ class Engine:
         assert masked is not None
         if masked.counted and not masked.held:
             return False  # it is being written
-        if masked.step is SumStep.UPLOAD and len(masked.uploaded) >= self.required and current.grace_at is None:
+        if masked.step is SumStep.UPLOAD and current.grace_at is None and masked.are_enough(set(masked.uploaded), self.required):
             current.grace_at = now + grace_seconds(self.spec.quorum, now - (self._armed_at or now))
         overdue = self._deadline_passed(now)
         in_time = not overdue and (current.grace_at is None or now < current.grace_at)
@@ -854,14 +877,16 @@ class Engine:
             case SumProgress.IS_OPEN:
                 self._close(current, self._outcome, now)
             case SumProgress.CANNOT_BE_OPENED:
-                lost = f"{len(masked.unable)} of {len(masked.cohort.members)} workers have lost their keys (--state-dir keeps them)"
+                lost = f"{len(masked.unable)} of {len(masked.members)} workers have lost their keys (--state-dir keeps them)"
                 self._finish(EndReason.QUORUM_UNREACHABLE, f"the masked sum of round {current.number} cannot be opened: {lost}", now)
         return True
 
     def _collect_again(self, current: Round, masked: MaskedSum, now: float) -> None:
         """Ask for new keys. Workers that have trained send them at once."""
+        current.take_opened(masked.open_metrics())
         current.begin_again()
-        for index in masked.unable:  # or one member could repeat this without end
+        lost = masked.missing - {worker.index for worker in self.members.live()}
+        for index in (*masked.unable, *lost):  # or one member could repeat this without end
             current.participants[index].reject()
         self.sum = None
         self._out.append(msg.ForgetUpdates())
@@ -871,6 +896,7 @@ class Engine:
     def _hold_sum(self, current: Round, masked: MaskedSum) -> None:
         """Fix the list of the updates that count, and record them."""
         masked.fix()
+        current.take_opened(masked.open_metrics())
         if len(masked.counted) < len(current.counted):
             self._outcome = Outcome.QUORUM
         current.counted, current.grace_at = list(masked.counted), None
@@ -895,9 +921,12 @@ class Engine:
         if event.rejection is not None:
             self._answer(event.ticket, SubmitReply(result=str(Result.REJECTED), reason=event.detail))
             return
-        current = self.stage is Stage.SUMMING and event.round == self.current_round
-        if current and self.sum is not None and self.sum.take(worker.index, answer):
-            self._order_all(now)
+        current = self.stage in {Stage.SUMMING, Stage.MEASURING} and event.round == self.current_round
+        if current and self.sum is not None:
+            if self.stage is Stage.MEASURING and (answer.boxes is not None or answer.unable):
+                self._awaited.discard(worker.index)
+            if self.sum.take(worker.index, answer):
+                self._order_all(now)
         self._answer(event.ticket, SubmitReply(result=str(Result.ACCEPTED if current else Result.STALE)))
 
     def _deadline_passed(self, now: float) -> bool:
@@ -948,15 +977,15 @@ class Engine:
         if self.stage is Stage.INIT and worker.index == self._initializer and TaskKind.INIT in worker.kinds:
             work = WorkOrder(epochs=0, deadline_seconds=self._remaining(now))
             return TaskOrder(kind=TaskKind.INIT, work=work, seed=init_seed(self.spec.seed))
+        if self.sum is not None and (self.stage is Stage.SUMMING or worker.index in self._awaited):
+            order = self.sum.order(worker.index)
+            return None if order is None else TaskOrder(kind=TaskKind.SUM, round=self.current_round, base=self._wire_base(), sum=order)
         last = _LAST_TASKS.get(self.stage)
         if last in worker.kinds and worker.index in self._awaited and self.version is not None:
             work = WorkOrder(epochs=0, deadline_seconds=self._remaining(now))
             clients = deal_all(self.spec)[worker.index] if self.spec.simulation else ""
             evaluate = last is TaskKind.EVALUATE
             return TaskOrder(kind=last, round=self.version, base=self._wire_base(), work=work, evaluate=evaluate, clients=clients)
-        if self.stage is Stage.SUMMING and self.sum is not None:
-            order = self.sum.order(worker.index)
-            return None if order is None else TaskOrder(kind=TaskKind.SUM, round=self.current_round, base=self._wire_base(), sum=order)
         if self.stage is not Stage.OPEN or self.round is None or TaskKind.TRAIN not in worker.kinds:
             return None
         current = self.round
@@ -997,7 +1026,10 @@ class Engine:
 
     def _wire_base(self) -> Base:
         assert self.version is not None
-        return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self._size_bytes)
+        step = (
+            None if self._closed is None else self.spec.download_compression
+        )  # a crash may have damaged the steps of earlier coordinators
+        return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self._size_bytes, step=step)
 
     def _remaining(self, now: float) -> float:
         return max((self.round_deadline or now) - now, 0.0)
@@ -1027,13 +1059,15 @@ class Engine:
 
     def _is_current(self, worker: Worker, round_number: int) -> bool:
         """Say whether the result of the task in a heartbeat can still be used."""
+        if self._may_be_late(worker, round_number):
+            return True
         match self.stage:
             case Stage.INIT:
                 return round_number == 0 and worker.index == self._initializer
             case Stage.OPEN:
                 return self.round is not None and round_number == self.round.number
             case Stage.SUMMING:
-                return self.sum is not None and round_number == self.current_round and worker.index in self.sum.cohort.by_index
+                return self.sum is not None and round_number == self.current_round and self.sum.part_of(worker.index) is not None
             case Stage.MEASURING | Stage.FINISHING:
                 return round_number == self.version and self._has_last_task(worker)
             case _:
@@ -1102,9 +1136,11 @@ class Engine:
 
     def _judge(self, worker: Worker, round_number: int, base: str, *, upload: bool) -> Result:
         """Return the result of an update for this round and base, apart from its content."""
-        number, counted_base, counted = self._last_counted
-        if round_number == number and base == counted_base and worker.index in counted:
-            return Result.DUPLICATE
+        if self._closed is not None and (round_number, base) == (self._closed.number, self._closed.base):
+            if worker.index in self._closed.counted or worker.index in self._closed.counted_late:
+                return Result.DUPLICATE
+            if upload and self._may_be_late(worker, round_number):
+                return Result.ACCEPTED
         if self.stage is Stage.INIT and round_number == 0 and worker.index == self._initializer:
             return Result.ACCEPTED
         current = self.round
@@ -1120,7 +1156,17 @@ class Engine:
             return Result.STALE
         if participant is not None and participant.answered is Answered.ACCEPTED:
             return Result.DUPLICATE
+        if participant is not None and participant.answered is Answered.EXHAUSTED and self._cells:
+            return Result.STALE
         return Result.ACCEPTED
+
+    def _may_be_late(self, worker: Worker, round_number: int) -> bool:
+        """Say whether this round has closed without the worker's answer, and the next one would take it."""
+        closed = self._closed
+        if not self.spec.quorum.late_rounds or closed is None or not closed.number == round_number < self.spec.rounds:
+            return False
+        participant = closed.participants.get(worker.index)
+        return participant is not None and participant.answered is None and self.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}
 
     def _explain(self, worker: Worker, verdict: Result) -> str:
         if verdict is Result.DUPLICATE:
@@ -1154,14 +1200,18 @@ class Engine:
         if report.declined:  # the answer to a round that was aborted has the same base as the last tasks
             is_last = self.stage in _LAST_TASKS and event.round == self.version
         else:
-            is_last = not report.upload and event.rejection is None and report.sum is None
+            has_evaluated = self.stage in _LAST_TASKS and event.round == self.version and report.base == self.base
+            is_last = not report.upload and event.rejection is None and (report.sum is None or has_evaluated)
         if is_last:
             self._discard(report.upload)
             self._take_last_answer(event, worker)
             return
-        verdict = self._judge(worker, event.round, report.base, upload=bool(report.upload))
-        if self.sum is not None and report.upload and (report.sum is None or report.sum.cohort != self.sum.cohort.digest):
+        verdict = self._judge(worker, event.round, report.base, upload=bool(report.upload) and not report.declined)
+        part = None if self.sum is None else self.sum.part_of(worker.index)
+        if part is not None and report.upload and (report.sum is None or report.sum.cohort != part.cohort.digest):
             verdict = Result.STALE  # it is masked for other members, and would spoil the sum
+        if self.stage is Stage.INIT and report.sum is not None:
+            verdict = Result.STALE  # the initial weights are not masked
         if verdict is not Result.ACCEPTED:
             self._discard(report.upload)
             if not report.declined:
@@ -1198,11 +1248,20 @@ class Engine:
             self._armed_at = None
             self._out.append(msg.AdoptInitial(report.upload, self._checkpoint(0)))
             return
+        arrived = now if event.received_at is None else event.received_at
+        if self._closed is not None and event.round == self._closed.number:
+            self._closed.counted_late.append(worker.index)
+            half = max(report.samples // 2, 1)
+            self._out.append(msg.Merge(report.upload, worker.name, half, worker.index, late=True))
+            self._record_update(
+                worker, event.round, Result.STALE, arrived, size_bytes=event.size_bytes, report=report, counts_in=event.round + 1
+            )
+            return
         current = self.round
         assert current is not None
         if self.sum is not None:
             self.sum.add_upload(worker.index)
-            self._uploads[worker.index] = worker, event, now if event.received_at is None else event.received_at
+            self._uploads[worker.index] = worker, event, arrived
             self._out.append(msg.Merge(report.upload, worker.name, report.samples, worker.index))
             return
         participant = current.participants.get(worker.index)
@@ -1213,13 +1272,12 @@ class Engine:
         weight = min(report.eval_samples, self._most_samples(worker.eval_samples))
         if current.evaluate_base and weight and report.metrics:
             current.evaluations[worker.index] = (weight, dict(report.metrics))
-        arrived = now if event.received_at is None else event.received_at
         trip = None if participant.sent_at is None else max(arrived - participant.sent_at, 0.0)
         if trip is not None and report.seconds > 0:
             pace = self._paces.get(worker.index, wl.Pace())
             self._paces[worker.index] = wl.measured(pace, trip_seconds=trip, train_seconds=report.seconds, epochs=participant.epochs)
         if report.sum is not None and report.sum.offer is not None:
-            current.offers[worker.index] = report.sum.offer
+            current.offers[worker.index] = report.sum
             return
         samples = report.samples if self.spec.simulation is not None else min(report.samples, current.most_samples)
         self._out.append(msg.Merge(report.upload, worker.name, samples, worker.index))
@@ -1257,6 +1315,7 @@ class Engine:
         reason: Rejection | None = None,
         detail: str = "",
         report: Any = None,
+        counts_in: int | None = None,
     ) -> None:
         """Record a submitted update."""
         if round_number == 0:
@@ -1280,6 +1339,7 @@ class Engine:
                 samples=None if report is None else report.samples,
                 bytes=size_bytes,
                 staleness_rounds=max(self.current_round - round_number, 0) if result is Result.STALE else 0,
+                counts_in=counts_in,
                 base_version=round_number - 1,
                 train_loss=None if report is None else report.train_loss,
                 epsilon=None if report is None else report.epsilon,
@@ -1297,12 +1357,12 @@ class Engine:
 
     def _order_last_tasks(self, stage: Stage, now: float) -> None:
         """Give all workers that have it the task of a stage in `_LAST_TASKS`. After a restart of the coordinator, wait for their return."""
-        self.round = None
+        self.round = self.sum = None
         self._enter(stage, now)
         self._set_quorum(QuorumMet(), now)  # no round needs one any more
         self._awaited = {index for index in self.members.attempts if index < self.spec.workers.replicas}
         if stage is Stage.MEASURING:
-            self._final_evaluations = {}
+            self._final_evaluations, self._final_offers = {}, {}
         self._finishing, self._unfinished = set(), {}
         self._supersede_work()
         for worker in self.members.live():
@@ -1331,7 +1391,7 @@ class Engine:
 
     def _take_last_answer(self, event: msg.SubmitUpdate, worker: Worker) -> None:
         report = event.report
-        if self.stage not in _LAST_TASKS or not self._has_last_task(worker) or report.base != self.base:
+        if self.stage not in _LAST_TASKS or not self._has_last_task(worker) or report.base != self.base or self.sum is not None:
             self._answer(event.ticket, SubmitReply(result=str(Result.STALE), reason="this answer is not needed any more"))
             return
         self._awaited.discard(worker.index)
@@ -1344,13 +1404,25 @@ class Engine:
             self._answer(event.ticket, SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS)))
             return
         weight = min(report.eval_samples, self._most_samples(worker.eval_samples))
-        if self.stage is Stage.MEASURING and weight and report.metrics:
+        if self.stage is Stage.MEASURING and report.sum is not None:
+            self._final_offers[worker.index] = report.sum
+        elif self.stage is Stage.MEASURING and weight and report.metrics:
             self._final_evaluations[worker.index] = (weight, dict(report.metrics))
         self._answer(event.ticket, SubmitReply(result=str(Result.ACCEPTED)))
 
     def _end_last_tasks(self, now: float) -> None:
         """Record the result of the stage, and begin the next one."""
+        # Masked metrics have yet to be added up, but not again after a restart: two sums could differ by one worker.
+        if self.stage is Stage.MEASURING and self._final_offers and self.sum is None and self.metrics_version != self.version:
+            live = {worker.index for worker in self.members.live()}
+            self.sum = self._make_sum({index: offer for index, offer in self._final_offers.items() if index in live})
+            self._awaited = self.sum.members
+            self._enter(Stage.MEASURING, now)
+            self._order_all(now)
+            return
         if self.stage is Stage.MEASURING:
+            if self.sum is not None:
+                self._final_evaluations |= as_evaluations(self.sum.open_metrics())
             if self._final_evaluations and self.version is not None:
                 self._out.append(self._evaluated(self.version, self._final_evaluations))
             self._order_last_tasks(Stage.FINISHING, now)
@@ -1438,7 +1510,10 @@ class Engine:
         kept = {name: getattr(old, name) for name in (*fixed, *(("workers",) if old.simulation else ()))}  # their clients are dealt
         if old.masking is not None:  # members demand that most of the declared workers open a sum
             kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})
+        if old.excludes_late_updates:
+            kept["quorum"] = spec.quorum.model_copy(update={"late_rounds": 0})
         self.spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
+        self._cells = self.spec.cells
         if self.size != before:
             self._record(SpecChanged(**self.size))
         if self.spec.workers.replicas != old.workers.replicas:
@@ -1456,6 +1531,7 @@ class Engine:
                 self._remove(guest, SITE_REMOVED, now)
         completed = self.stage in _LAST_TASKS and self._success[0] is EndReason.COMPLETED
         if completed and self.version is not None and self.version < self.spec.rounds:
+            self.sum = None
             self._enter(Stage.BETWEEN, now)
             self._supersede_work()
 

@@ -232,6 +232,8 @@ class Merge:
     worker: str
     samples: int
     index: int
+    late: bool = False
+    """Whether it is for the round that has closed last, and counts in the next."""
 
 
 @dataclass(frozen=True, slots=True)

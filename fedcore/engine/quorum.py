@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from fedcore.spec import Quorum
 
 
@@ -24,22 +21,6 @@ def asked(quorum: Quorum, replicas: int) -> int:
 def required(quorum: Quorum, replicas: int) -> int:
     """Return the number of updates that a round needs. It depends on the declared workers, so it does not fall when workers are lost."""
     return max(quorum.min_workers, -(-quorum.percent * asked(quorum, replicas) // 100))
-
-
-def opening_threshold(workers: int, organisations: Iterable[str], colluding: int) -> int:
-    """Return how many members have to open a masked sum, so that no two different sums of one round can be opened.
-
-    Parameters
-    ----------
-    workers : int
-        Number of declared workers.
-    organisations : iterable of str
-        That of each member.
-    colluding : int
-        Number of organisations that may side with the coordinator: those with the most members count.
-    """
-    members = sum(count for _, count in Counter(organisations).most_common(colluding))
-    return (workers + members) // 2 + 1
 
 
 def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:

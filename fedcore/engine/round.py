@@ -9,8 +9,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from fedcore.engine.reasons import Outcome
-from fedcore.secure_aggregation.cohort import KeyOffer  # noqa: TC001 - pydantic reads the annotations
-from fedcore.wire.protocol import MAX_METRICS, MAX_SAMPLES
+from fedcore.secure_aggregation.metrics import METRIC, TRAIN_LOSS
+from fedcore.wire.protocol import MAX_METRICS, MAX_SAMPLES, SumAnswer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -64,12 +64,14 @@ class Round:
     participants: dict[int, Participant] = field(default_factory=dict)
     counted: list[int] = field(default_factory=list)
     """Indexes of the workers with an accepted update, in order of arrival."""
+    counted_late: list[int] = field(default_factory=list)
+    """Those whose update came after the round had closed, and counts in the next."""
     first_accepted_at: float | None = None
     quorum_at: float | None = None
     grace_at: float | None = None
     results: dict[int, tuple[int, float | None]] = field(default_factory=dict)
     """Samples and training loss of each accepted update, by index of the worker."""
-    offers: dict[int, KeyOffer] = field(default_factory=dict)
+    offers: dict[int, SumAnswer] = field(default_factory=dict)
     """Keys for the masked sum, by index."""
     lost: int = 0
     deadlines_missed: int = 0
@@ -116,6 +118,12 @@ class Round:
         if self.first_accepted_at is None:
             self.first_accepted_at = now
 
+    def take_opened(self, opened: Mapping[int, Mapping[str, tuple[int, float]]]) -> None:
+        """Take loss and metrics from a masked sum (`MaskedSum.open_metrics`)."""
+        self.results |= {index: (self.results[index][0], own[TRAIN_LOSS][1]) for index, own in opened.items() if TRAIN_LOSS in own}
+        if self.evaluate_base:
+            self.evaluations |= as_evaluations(opened)
+
     def begin_again(self) -> None:
         """Forget the accepted updates, because their sum cannot be opened."""
         for index in self.counted:
@@ -132,6 +140,16 @@ class Round:
         if missing and not due and any(participant.waited_for for participant in missing):
             return None
         return Outcome.FULL if self.accepted == len(self.participants) else Outcome.QUORUM
+
+
+def as_evaluations(opened: Mapping[int, Mapping[str, tuple[int, float]]]) -> dict[int, tuple[int, dict[str, float]]]:
+    """Return the held-out metrics of a masked sum as if each member had measured the mean of its cell."""
+    evaluations: dict[int, tuple[int, dict[str, float]]] = {}
+    for index, own in opened.items():
+        for name, (samples, mean) in own.items():
+            if name.startswith(METRIC):
+                evaluations.setdefault(index, (samples, {}))[1][name.removeprefix(METRIC)] = mean
+    return evaluations
 
 
 def acceptable(metrics: Mapping[str, float]) -> bool:

@@ -265,6 +265,8 @@ def check_same_job(job: FederatedJob, path: Path) -> None:
     changed = [f"spec.{part}" for part in DEFINING_PARTS if getattr(before.spec, part) != getattr(job.spec, part)]
     if job.spec.masking != before.spec.masking:
         changed.append("spec.security.secureAggregation")
+    if job.spec.masking is not None and job.spec.workers.replicas != before.spec.workers.replicas:
+        changed.append("spec.workers.replicas (it defines the masked sums)")
     if job.spec.rounds < before.spec.rounds:
         changed.append(f"spec.rounds (can only be increased, from {before.spec.rounds})")
     if changed:

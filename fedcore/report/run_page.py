@@ -15,6 +15,7 @@ from fedcore.report.summary import describe_workers
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from fedcore.events import UpdateCompared
     from fedcore.report.history import RunHistory
 
 _MAX_ROUNDS = 100
@@ -135,9 +136,13 @@ def _workers(history: RunHistory) -> Table:
 
 def _differences(history: RunHistory) -> Table:
     """Return how each worker's updates differ from those of the others, the longest first."""
+    by_name: dict[str, dict[int, UpdateCompared]] = {}
+    for entries in history.entries.values():
+        for event in filter(None, (entry.compared for entry in entries.values())):
+            by_name.setdefault(event.worker if event.cell is None else f"cell {event.cell}", {})[event.round] = event
     found = []
-    for worker, entries in history.entries.items():
-        compared = [one.compared for one in entries.values() if one.compared is not None]
+    for worker, rounds in by_name.items():
+        compared = rounds.values()
         norms, cosines = [one.norm for one in compared if one.norm is not None], [one.cosine for one in compared if one.cosine is not None]
         if norms:
             found.append((worker, norms, cosines))

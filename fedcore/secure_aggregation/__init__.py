@@ -13,6 +13,8 @@ agree       signs the list of the members that count, one for each round, ever  
 open        checks the signatures, and returns the shares that the list allows   removes the masks from the sum
 =========== ==================================================================== ==============================
 
+Above 32 workers this happens in each cell (`cells`). Loss and metrics are added up in the step "share" (`metrics`).
+
 No cryptographer has audited this.
 
 References

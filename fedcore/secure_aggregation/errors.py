@@ -17,6 +17,8 @@ class Lie(StrEnum):
     """The sum would have too few members, or could be opened by too few."""
     UNKNOWN_KEY = "unknown_key"
     """A member is not in the worker's own roster, or its keys are not signed by it."""
+    OTHER_CELL = "other_cell"
+    """The list has a member that is not of this worker's cell."""
     OLD_COHORT = "old_cohort"
     """The list does not have this worker's latest keys."""
     SECOND_COHORT = "second_cohort"

@@ -54,7 +54,7 @@ class Masks:
 
     def hide(self, body: memoryview) -> memoryview:
         """Return a masked copy of an upload."""
-        hidden, size = memoryview(bytearray(body.nbytes)), _PIECE_WORDS * self._width // 8
+        hidden, size = np.empty(body.nbytes, np.uint8).data, _PIECE_WORDS * self._width // 8
         for start in range(0, body.nbytes, size):
             words = unpack(body[start : start + size], self._width)
             self.apply(words)

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Literal
 from cryptography.exceptions import InvalidTag
 from pydantic import Field
 
-from fedcore.engine.quorum import opening_threshold
+from fedcore.secure_aggregation.cells import opening_threshold, split_cells
 from fedcore.secure_aggregation.cohort import Hex, KeyOffer, SumCohort, SumContext
 from fedcore.secure_aggregation.errors import Lie, LieError
 from fedcore.secure_aggregation.keys import KEY_BYTES, Secret, close_box, coefficients, open_box
 from fedcore.secure_aggregation.masks import Masks
+from fedcore.secure_aggregation.metrics import hide_metric
 from fedcore.secure_aggregation.shamir import split
 from fedcore.sites import is_signed, public_text, sign
 from fedcore.wire.protocol import Message
@@ -60,6 +61,11 @@ class Trust:
     colluding: int = 1
     roster: Mapping[int, str] | None = None
 
+    @property
+    def fewest(self) -> int:
+        """Fewest organisations in a sum: two have to remain beside those that collude."""
+        return max(self.minimum_cohort, self.colluding + 2)
+
 
 class Member:
     """Takes part in masked sums with one update each. The methods are in the order of the protocol; each may be repeated.
@@ -85,6 +91,8 @@ class Member:
         self._state = state
         self._save = save
         self._offered = False
+        self._holders: dict[str, tuple[int, set[int]]] = {}
+        """By metric: the last round in which this process has masked it, and among whom."""
 
     def _keep(self, **changes: object) -> None:
         self._state = self._state.model_copy(update=changes)
@@ -122,6 +130,27 @@ class Member:
             if one.index != self._index
         }
 
+    def mask_metric(self, name: str, value: float, weight: int, holders: Collection[int]) -> str | None:
+        """Return a metric with the masks that this worker has in common with its other holders, after `share`.
+
+        Return None if they are too few to hide it, or others than before in this round: the difference of two sums would tell of one.
+        """
+        cohort, among = self._cohort, set(holders)
+        signers = {one.signer for one in cohort.members if one.index in among}
+        if len(signers) < self._trust.fewest or not {self._index} <= among <= cohort.by_index.keys():
+            return None
+        last_round, before = self._holders.get(name, (0, among))
+        if cohort.context.round <= last_round and among != before:
+            return None
+        self._holders[name] = max(cohort.context.round, last_round), among
+        purpose = f"metric {cohort.digest} {','.join(map(str, sorted(among)))} {name}"
+        common = {index: self._common("box", cohort.by_index[index], purpose) for index in among - {self._index}}
+        return hide_metric(value, weight, *self._by_sign(common))
+
+    def _by_sign(self, common: Mapping[int, bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Split what this worker has in common with others into what it adds and what it subtracts."""
+        return [key for index, key in common.items() if index > self._index], [key for index, key in common.items() if index < self._index]
+
     def masks(self, boxes: Mapping[int, str]) -> Masks:
         """Return the masks for this worker's update, if all other members have sent it a box.
 
@@ -134,11 +163,8 @@ class Member:
             if one.index != self._index:
                 self._open_box(one, boxes)
         common = {one.index: self._common("pair", one, f"mask {cohort.digest}") for one in cohort.members if one.index != self._index}
-        return Masks(
-            cohort.context.width,
-            [self._secret("own").derive(f"mask {cohort.digest}"), *(key for index, key in common.items() if index > self._index)],
-            [key for index, key in common.items() if index < self._index],
-        )
+        added, subtracted = self._by_sign(common)
+        return Masks(cohort.context.width, [self._secret("own").derive(f"mask {cohort.digest}"), *added], subtracted)
 
     def agree(self, counted: Collection[int]) -> str:
         """Sign the list of the members whose updates count: one for each round, ever."""
@@ -147,8 +173,8 @@ class Member:
         if text != self._state.signed:
             self._refuse_round(cohort.context)
             signers = {one.signer for one in cohort.members if one.index in counted}
-            if len(signers) < self._trust.minimum_cohort:
-                raise LieError(Lie.SMALL_SUM, f"{len(signers)} organisations would count; this worker demands {self._trust.minimum_cohort}")
+            if len(signers) < self._trust.fewest:
+                raise LieError(Lie.SMALL_SUM, f"{len(signers)} organisations would count; this worker demands {self._trust.fewest}")
             self._keep(signed=text, signed_rounds={**self._state.signed_rounds, cohort.context.run: cohort.context.round})
         return sign(self._key, text.encode())
 
@@ -200,10 +226,13 @@ class Member:
                 raise LieError(Lie.UNKNOWN_KEY, f"the roster has another key for worker-{one.index}, or none")
             if not is_signed(one.signer, one.signature, one.text(cohort.context)):
                 raise LieError(Lie.UNKNOWN_KEY, f"the keys of worker-{one.index} are not signed by its organisation for this sum")
+        cell = next((cell for cell in split_cells(trust.workers) if self._index in cell), range(0))
+        if strangers := cohort.by_index.keys() - set(cell):
+            raise LieError(Lie.OTHER_CELL, f"worker-{min(strangers)} is not in the cell of this worker, in a job of {trust.workers}")
         signers = [one.signer for one in members]
-        if len(set(signers)) < trust.minimum_cohort or len(cohort.by_index) < len(members):
-            raise LieError(Lie.SMALL_COHORT, f"{len(set(signers))} organisations; this worker demands {trust.minimum_cohort}")
-        least = opening_threshold(trust.workers, signers, trust.colluding)
+        if len(set(signers)) < trust.fewest or len(cohort.by_index) < len(members):
+            raise LieError(Lie.SMALL_COHORT, f"{len(set(signers))} organisations; this worker demands {trust.fewest}")
+        least = opening_threshold(len(cell), signers, trust.colluding)
         if not least <= cohort.threshold <= len(members):
             detail = f"{cohort.threshold} of {len(members)} members could open the sum; this worker demands at least {least}"
             raise LieError(Lie.SMALL_COHORT, detail)

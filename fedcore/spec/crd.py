@@ -176,6 +176,12 @@ class _Plain(yaml.SafeDumper):
         return True
 
 
+# A list of words stands in one line.
+_Plain.add_representer(
+    list, lambda dumper, items: dumper.represent_sequence("tag:yaml.org,2002:seq", items, all(isinstance(one, str) for one in items))
+)
+
+
 def _column(name: str, kind: str, path: str, priority: int) -> dict[str, Any]:
     return {"name": name, "type": kind, "jsonPath": path, **({"priority": priority} if priority else {})}
 

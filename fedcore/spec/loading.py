@@ -356,7 +356,7 @@ def _wrong_type(value: Any, wanted: schema.Schema, text: str | None) -> str:
     else:
         is_what = ("true" if value else "false") if isinstance(value, bool) else "a number"
         found = f"{shown} is read as {is_what}" if kind == "string" and shown != is_what else f"{shown} is not {_noun(wanted)}"
-        hint = f', so write it in quotes: "{shown}"' if kind == "string" and "enum" not in wanted else ""
+        hint = f', so write it in quotes: "{shown}"' if kind == "string" and shown in wanted.get("enum", [shown]) else ""
     return f"{found}; allowed: {allowed}{hint}"
 
 

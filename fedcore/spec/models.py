@@ -20,8 +20,9 @@ from pydantic_core import PydanticCustomError
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.fixed_point import declare_grid
-from fedcore.engine.quorum import asked, opening_threshold, required
+from fedcore.engine.quorum import asked, required
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
+from fedcore.secure_aggregation.cells import Cell, make_cells
 from fedcore.spec.indexes import parse_indexes
 from fedcore.wire.protocol import MAX_EPSILON, Masking, PrivacyPlan
 
@@ -274,9 +275,11 @@ class Workers(Model):
     max_restarts_per_worker: int = Field(3, ge=0, le=100)
     """Number of times a worker is restarted after failures. Disruptions, such as an eviction or a lost node, do not count."""
 
-    def organisation(self, index: int) -> str:
-        """Return the name of a worker's site, or its own if it has none."""
-        return next((site.name for site in self.sites if index in site.places), f"worker-{index}")
+    @property
+    def organisations(self) -> list[str]:
+        """Name of each worker's organisation. Beside sites, the job's own workers are one; without sites, each stands for one."""
+        named = {index: site.name for site in self.sites for index in site.places}
+        return [named.get(index, "the organiser" if self.sites else f"worker-{index}") for index in range(self.replicas)]
 
     @property
     def site_keys(self) -> dict[int, str]:
@@ -340,6 +343,8 @@ class Quorum(Model):
     """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites."""
     workers_per_round: int | None = Field(None, ge=1, le=1000)
     """Number of workers that each round asks for an update, drawn at random. One that drops out is replaced. If unset, all are asked."""
+    late_rounds: int = Field(0, ge=0, le=1)
+    """1: a slow worker goes on when its round closes. What it has changed counts in the next round, at half weight."""
 
     @model_validator(mode="after")
     def _grace_fits(self) -> Self:
@@ -438,7 +443,7 @@ class Aggregation(Model):
     with the reason ``norm``. By default, only a value is refused that is 2**100 times larger than all of its tensor in the base, and
     than 1. Not for ``sum`` and ``concat``."""
     clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
-    """Workers scale a longer difference down to this L2 norm, so that it still counts."""
+    """A longer difference is scaled down to this L2 norm, so that it still counts."""
     compare_updates: bool = False
     """Show norm and direction of each update. The coordinator keeps all until their round closes."""
 
@@ -471,13 +476,15 @@ class Aggregation(Model):
 
 
 class Transport(Model):
-    """How workers send their updates."""
+    """How updates and versions are sent."""
 
-    upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = "weights"
+    upload: Literal["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"] = Field("weights", json_schema_extra=_DEPENDS)
     """``weights``: the new weights, as they are. ``bfloat16`` and ``int8``: what has changed, in half or a quarter of the bytes of float32.
     What rounding takes away comes with the worker's next update. ``fixed32``, ``fixed40`` and ``fixed64``: what has changed, times the
     worker's samples, as integers of so many bits on one grid for all workers. ``fixed40`` is finer than float32 for most models. Only for
-    algorithms that start from the mean of the updates."""
+    algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks."""
+    download: Literal["weights", "bfloat16", "int8"] = "weights"
+    """``bfloat16`` and ``int8``: the step from one version to the next is rounded so, and workers download only that."""
     max_change: float = Field(16.0, gt=0, le=1e9)
     """With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
     this is, the finer is the grid."""
@@ -561,13 +568,13 @@ class MetricsSpec(Model):
 class SecureAggregation(Model):
     """Masks on the updates, so that the coordinator learns only their sum."""
 
-    mode: Literal["off", "required"] = "off"
-    """``required``: no update is sent without masks. Needs a grid (``transport.upload``)."""
+    mode: Literal["off", "required"] | None = None
+    """``required``: no update is sent without masks. If unset, that holds in a job with sites."""
     colluding: int = Field(1, ge=0, le=100)
     """Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
-    before a sum can be opened. A worker without a site counts as an organisation."""
+    before a sum can be opened. In a job without sites, each worker is one."""
     minimum_cohort: int = Field(3, ge=3, le=1000)
-    """Fewest organisations in a sum. Of a sum of two, each would know the other's update."""
+    """Fewest organisations in a sum, at least ``colluding`` + 2. Of a sum of two, each would know the other's update."""
 
 
 class Security(Model):
@@ -576,7 +583,7 @@ class Security(Model):
     tls: bool = True
     """Use TLS on a cluster. ``fedcore run`` uses it only if the job file sets this to true."""
     secure_aggregation: SecureAggregation = SecureAggregation()
-    """Masks on the updates, so that the coordinator learns only their sum."""
+    """Let the coordinator learn only the sum of the updates."""
 
 
 class Privacy(Model):
@@ -623,6 +630,11 @@ def _unchanged(path: str) -> str:
     return f"has(self.{path}) == has(oldSelf.{path}) && (!has(self.{path}) || self.{path} == oldSelf.{path})"
 
 
+_MODE = "self.security.secureAggregation.mode"
+_UNMASKED = f"(has({_MODE}) ? {_MODE} == 'off' : size(self.workers.sites) == 0)"
+_OR_OFF = ', or set security.secureAggregation.mode to "off", with which the coordinator sees each update'
+
+
 class Spec(Model):
     """What to train, with which workers, and when to stop."""
 
@@ -630,23 +642,24 @@ class Spec(Model):
         json_schema_extra=rules(
             rule("self.quorum.minWorkers <= self.workers.replicas", "quorum.minWorkers must not be greater than workers.replicas"),
             rule(
-                "self.security.secureAggregation.mode == 'off'"
-                " || (self.transport.upload.startsWith('fixed') && !has(self.quorum.workersPerRound))",
+                f"{_UNMASKED}"
+                " || (!has(self.transport.upload) || self.transport.upload.startsWith('fixed')) && !has(self.quorum.workersPerRound)",
                 "with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset",
             ),
             rule(
-                f"self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in {_WITH_NORM}"
+                "!has(self.transport.upload) || self.transport.upload == 'weights'"
+                f" || (!has(self.simulation) && self.aggregation.algorithm in {_WITH_NORM}"
                 f" && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in {_WITH_GRID}))",
                 "this transport.upload has no meaning with simulated clients or this algorithm; use weights",
+            ),
+            rule(
+                f"has({_MODE}) || !(size(self.workers.sites) in [1, 2])",
+                'with fewer than 3 sites, set security.secureAggregation.mode: "off"',
             ),
             rule("!(has(self.privacy) && has(self.simulation))", "privacy cannot be used with simulated clients"),
             rule(
                 "!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)",
                 "clipNorm and compareUpdates cannot be used with simulated clients",
-            ),
-            rule(
-                "!(self.aggregation.compareUpdates && self.transport.upload.startsWith('fixed'))",
-                "compareUpdates cannot be used with a grid",
             ),
             rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
@@ -680,7 +693,7 @@ class Spec(Model):
     aggregation: Aggregation = Aggregation()
     """How updates are combined into the next version of the model."""
     transport: Transport = Transport()
-    """How workers send their updates."""
+    """How updates and versions are sent."""
     simulation: Simulation | None = None
     """Clients that the workers train in turn. If unset, each worker trains on its own data. ``fedcore run --simulate`` sets it."""
     coordinator: CoordinatorSpec = CoordinatorSpec()
@@ -723,20 +736,50 @@ class Spec(Model):
         upload = self.transport.upload
         return upload if upload in ("bfloat16", "int8") else None
 
+    @property
+    def download_compression(self) -> Compression | None:
+        """How the steps between versions are made smaller, if they are."""
+        return None if self.transport.download == "weights" else self.transport.download
+
+    @model_validator(mode="after")
+    def _mask_for_sites(self) -> Self:
+        """Give sites masks, and masks a grid, unless the job says otherwise. The validators below see the result."""
+        secure, sites = self.security.secure_aggregation, self.workers.sites
+        defaults: dict[str, Model] = {}
+        if secure.mode is None and sites:
+            if len(sites) < 3:
+                raise broken(("workers.sites", f"fewer than 3 sites cannot hide each other's updates; add sites{_OR_OFF}"))
+            secure = secure.model_copy(update={"mode": "required"})
+            defaults["security"] = self.security.model_copy(update={"secure_aggregation": secure})
+        if secure.mode != "required":
+            return self
+        excluded = {
+            "aggregation.algorithm": self.aggregation.algorithm not in _WITH_GRID,
+            "aggregation.maxShare": self.aggregation.max_share,
+            "quorum.workersPerRound": self.quorum.workers_per_round,
+            "quorum.lateRounds": self.quorum.late_rounds,
+            "simulation": self.simulation,
+            "transport.upload": "upload" in self.transport.model_fields_set and self.grid is None,
+        }
+        if any(excluded.values()):
+            raise broken(*((path, f"cannot be used with masked updates; remove it{_OR_OFF}") for path, used in excluded.items() if used))
+        if self.grid is None:
+            defaults["transport"] = self.transport.model_copy(update={"upload": "fixed40"})
+        return self.model_copy(update=defaults)
+
     @model_validator(mode="after")
     def _transport_has_a_meaning(self) -> Self:
         algorithm = self.aggregation.algorithm
         if self.transport.upload != "weights" and self.simulation is not None:
             raise broken(("transport.upload", "must be weights with simulated clients, of which a worker sends the exact sum"))
-        if self.compression is not None and algorithm not in _WITH_NORM:
-            raise broken(("transport.upload", f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
+        for path, compression in (("transport.upload", self.compression), ("transport.download", self.download_compression)):
+            if compression is not None and algorithm not in _WITH_NORM:
+                raise broken((path, f"{algorithm} starts each round from nothing, so there is no difference; set it to weights"))
         if self.grid is not None and self.aggregation.max_share is not None:
             raise broken(("aggregation.maxShare", "cannot be used with a grid, on which workers multiply by their samples; remove it"))
         clip, most = self.aggregation.clip_norm, self.aggregation.max_norm
         if self.compression is not None and clip is not None and most is not None and most < 1.2 * clip:
             raise broken(("aggregation.maxNorm", f"{self.compression} rounds updates after their clipping; allow 1.2 times clipNorm"))
-        if self.grid is not None and self.aggregation.compare_updates:
-            raise broken(("aggregation.compareUpdates", "cannot be used with a grid, of which the coordinator reads only the sum"))
         if self.grid is not None and algorithm not in _WITH_GRID:
             text = f"{algorithm} needs more than the sum of all changes; set it to weights, or use fedavg"
             raise broken(("transport.upload", text))
@@ -746,24 +789,27 @@ class Spec(Model):
     def masking(self) -> Masking | None:
         """The job's demands on masked sums; None if updates are not masked."""
         secure = self.security.secure_aggregation
-        return None if secure.mode == "off" else Masking(minimum_cohort=secure.minimum_cohort, colluding=secure.colluding)
+        fewest = max(secure.minimum_cohort, secure.colluding + 2)
+        return None if secure.mode != "required" else Masking(minimum_cohort=fewest, colluding=secure.colluding)
+
+    @property
+    def cells(self) -> list[Cell]:
+        """The groups of workers that mask their updates together; none if updates are not masked."""
+        masking = self.masking
+        return [] if masking is None else make_cells(self.workers.organisations, masking.colluding, masking.minimum_cohort)
 
     @model_validator(mode="after")
     def _sums_can_be_opened(self) -> Self:
         if self.masking is None:
             return self
-        if self.grid is None:
-            raise broken(("transport.upload", "masks need integers; set it to fixed40, or secureAggregation.mode to off"))
-        if self.quorum.workers_per_round is not None:
-            raise broken(("quorum.workersPerRound", "cannot be used with secureAggregation, whose sums need most of the workers"))
-        replicas, enough = self.workers.replicas, required(self.quorum, self.workers.replicas)
-        organisations = [self.workers.organisation(index) for index in range(replicas)]
-        least = opening_threshold(replicas, organisations, self.masking.colluding)
-        if enough < least:
-            text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent"
-            raise broken(("security.secureAggregation", text))
-        if len(set(organisations)) < self.masking.minimum_cohort:
-            text = f"{len(set(organisations))} organisations take part; minimumCohort is {self.masking.minimum_cohort}"
+        replicas, enough, cells = self.workers.replicas, required(self.quorum, self.workers.replicas), self.cells
+        for cell in cells:
+            if (count := len(set(cell.organisations.values()))) < cell.minimum_cohort:
+                where = "the job" if len(cells) == 1 else f"the cell of workers {cell.number}, {cell.number + len(cells)}, ..."
+                text = f"masks need {cell.minimum_cohort} organisations, and {where} has {count}; add sites{_OR_OFF}"
+                raise broken(("security.secureAggregation", text))
+        if enough < (least := sum(cell.threshold for cell in cells)):
+            text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent{_OR_OFF}"
             raise broken(("security.secureAggregation", text))
         return self
 
@@ -810,9 +856,23 @@ class Spec(Model):
         }
         return self.model_copy(update=defaults)
 
+    @property
+    def excludes_late_updates(self) -> str:
+        """What in this job needs all updates to be of their own round; empty if nothing does."""
+        used = {
+            self.aggregation.algorithm: self.aggregation.algorithm not in _WITH_GRID,
+            self.transport.upload: self.grid,
+            "maxShare": self.aggregation.max_share,
+            "compareUpdates": self.aggregation.compare_updates,
+            "simulated clients": self.simulation,
+        }
+        return next((name for name in used if used[name]), "")
+
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:
         replicas, quorum, algorithm = self.workers.replicas, self.quorum, self.aggregation.algorithm
+        if quorum.late_rounds and self.excludes_late_updates:
+            raise broken(("quorum.lateRounds", f"cannot be used with {self.excludes_late_updates}; remove one of the two"))
         if quorum.min_workers > replicas:
             raise broken(("quorum.minWorkers", f"{quorum.min_workers} is above workers.replicas ({replicas}), so no round could end"))
         if quorum.min_workers > asked(quorum, replicas):
@@ -864,8 +924,14 @@ class FederatedJob(Model):
             NAME_RULE,
             *(rule(f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started") for path in _IMMUTABLE),
             rule(
-                f"{_NOT_STARTED} || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
-                "workers.replicas is immutable once a job with simulated clients has started",
+                f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
+                " || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
+                "workers.replicas is immutable once a job with masks or simulated clients has started",
+            ),
+            rule(
+                f"{_NOT_STARTED} || has(self.spec.security.secureAggregation.mode)"
+                " || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)",
+                "these sites would turn masks on or off in a job that has started",
             ),
             rule(
                 f"{_NOT_STARTED} || ({_NOT_ACCEPTED}) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)",

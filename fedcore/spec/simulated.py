@@ -27,6 +27,6 @@ def simulate(draft: Draft, processes: int) -> None:
         draft.places |= {("spec", "simulation", name): draft.place(("spec", *path)) for name, path in moved.items()}
     simulation = spec["simulation"]
     limits = [value for value in simulation.values() if isinstance(value, int) and value > 0] if isinstance(simulation, dict) else []
-    spec["workers"] = {**workers, "replicas": min(processes, *limits)}
+    spec["workers"] = {**workers, "replicas": min(processes, *limits), "sites": []}
     spec["quorum"] = {"percent": 100, "roundTimeoutSeconds": _WEEK}
     spec["workload"] = {**workload, "policy": "fixed"}

@@ -14,7 +14,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstr
 
 from fedcore.engine.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
 from fedcore.privacy import LEAST_DELTA, MOST_DELTA
-from fedcore.secure_aggregation.cohort import KeyOffer, SumCohort  # noqa: TC001 - as above
+from fedcore.secure_aggregation.cohort import Hex, KeyOffer, SumCohort  # noqa: TC001 - as above
 
 PROTOCOL = "1"
 RPC_PATH = "/RPC2"
@@ -24,6 +24,8 @@ REPORT_HEADER = "Fedcore-Report"
 """Header of an upload with its `UpdateReport` as JSON: the update counts without a ``fedcore.submit``."""
 COMPRESSION_HEADER = "Fedcore-Compression"
 """Header of an upload: the `Compression` of its body, if it has one."""
+NEXT_HEADER = "Fedcore-Next"
+"""Header of an upload with its report: if the worker's next task is there within a moment, the answer has it."""
 SUM64_HEADER = "Fedcore-Sum64"
 """Header of an upload with the checksum of its body (`fedcore.wire.checksum`); the coordinator refuses a body with another one."""
 _MAX_HEADER_BYTES = 8000
@@ -56,6 +58,10 @@ MAX_EPSILON = 50.0
 def weights_path(version: int) -> str:
     """Return the path from which a version of the model is downloaded."""
     return f"/v1/weights/{version}"
+
+
+STEP_SUFFIX = "/step"
+"""After the path of a version: the step to it from the one before."""
 
 
 def uploads_path(round_number: int) -> str:
@@ -215,6 +221,8 @@ class Welcome(Message):
     """Set if the worker is to scale the difference of an update down to this L2 norm, where it is longer."""
     compression: Compression | None = None
     """Set if updates may be smaller than complete weights (docs/protocol.md)."""
+    steps: bool | None = None
+    """True if it pays to keep each base, see `Base.step`."""
     grid: Grid | None = None
     """Set if updates are words on a grid instead of weights."""
     masking: Masking | None = None
@@ -232,6 +240,8 @@ class Base(Message):
     version: int
     href: str
     bytes: int = Field(ge=0, le=MAX_MODEL_BYTES)
+    step: Compression | None = None
+    """Set if a worker that has the version before may download only the step from it (docs/protocol.md)."""
 
 
 class WorkOrder(Message):
@@ -239,6 +249,9 @@ class WorkOrder(Message):
 
     epochs: float = Field(ge=0, le=1000)
     deadline_seconds: float
+
+
+_MetricName = Annotated[str, StringConstraints(max_length=1024)]
 
 
 class SumStep(StrEnum):
@@ -262,18 +275,24 @@ class SumOrder(Message):
     """For ``agree`` and ``open``: members whose updates are in the sum."""
     signatures: dict[int, str] = Field(default_factory=dict)
     """For ``open``: signatures of this list, by index."""
+    holders: dict[str, tuple[int, ...]] = Field(default_factory=dict)
+    """For ``share``: the members that add up each metric (`fedcore.secure_aggregation.metrics`)."""
 
 
 class SumAnswer(Message):
-    """The part of an `UpdateReport` that a masked sum needs. One member is set."""
+    """The part of an `UpdateReport` that a masked sum needs."""
 
     offer: KeyOffer | None = None
-    """Sent when the worker has trained, instead of weights."""
+    """Sent when the worker has trained, instead of weights, or has evaluated, instead of metrics."""
+    metric_weights: dict[_MetricName, Annotated[int, Field(ge=1, lt=2**53)]] = Field(default_factory=dict, max_length=MAX_METRICS + 1)
+    """Sent with the offer: the samples behind each metric that the worker has, and behind its loss."""
+    metrics: dict[_MetricName, Hex] = Field(default_factory=dict, max_length=MAX_METRICS + 1)
+    """Sent with the boxes: their masked words."""
     cohort: str = ""
     """Sent with a masked upload: the digest of the members for whom it is masked."""
     boxes: dict[int, str] | None = None
     signature: str | None = None
-    shares: dict[int, str] | None = None
+    shares: dict[int, Hex] | None = None
     unable: bool = False
     """The worker was restarted, and has lost what it needs."""
 
@@ -376,3 +395,5 @@ class UploadReply(Message):
     result: str = ""
     """As in `SubmitReply`, or ``refused``; empty if ``upload`` is set."""
     reason: str = ""
+    task: TaskOrder | None = None
+    """See `NEXT_HEADER`."""

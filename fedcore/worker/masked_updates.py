@@ -14,9 +14,10 @@ from fedcore.report.run_directory import write_atomically
 from fedcore.secure_aggregation.cohort import SumContext
 from fedcore.secure_aggregation.errors import LieError
 from fedcore.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.secure_aggregation.metrics import LARGEST_VALUE, METRIC, TRAIN_LOSS
 from fedcore.sites import create_site_key, read_public, read_site_key
 from fedcore.spec import parse_indexes
-from fedcore.wire.protocol import SumAnswer, SumStep
+from fedcore.wire.protocol import MAX_METRICS, SumAnswer, SumStep
 from fedcore.worker.errors import WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from fedcore.secure_aggregation.cohort import KeyOffer
     from fedcore.secure_aggregation.masks import Masks
-    from fedcore.wire.protocol import SumOrder, Welcome
+    from fedcore.wire.protocol import SumOrder, UpdateReport, Welcome
     from fedcore.worker.config import WorkerOptions
 
 _FOLDER = ".fedcore"
@@ -56,6 +57,10 @@ class MaskedUpdates:
         assert welcome.grid is not None
         self._run = welcome.run_id
         self._grid = welcome.grid
+        self._metrics: dict[str, tuple[float, int]] = {}
+        """Value and samples of the metrics for which the latest keys were made."""
+        self._counted: set[int] = set()
+        """Members that counted in the last sum."""
         folder = state_dir / _FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
         self._state = folder / "masked-sums.json"
@@ -73,15 +78,28 @@ class MaskedUpdates:
             max(options.colluding, welcome.masking.colluding),
             roster,
         )
+        self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save)
         against = "a coordinator that is curious, but invents no workers: there is no --roster" if roster is None else "the coordinator"
         log_event("updates_masked", protects_against=against, minimum_cohort=trust.minimum_cohort, colluding=trust.colluding)
 
     def offer(self, round_number: int, base: str) -> KeyOffer:
         """Return new keys for an update of this round. ``base``: SHA-256 of the version that it starts from."""
+        self._metrics = {}
         context = SumContext(run=self._run, round=round_number, base=base, width=self._grid.width, exponent=self._grid.exponent)
         with _naming_lies():
             return self._member.offer(context, os.urandom(32))
+
+    def withhold_metrics(self, report: UpdateReport) -> UpdateReport:
+        """Return a report without loss and metrics. If it offers keys, it names them, and they are kept for the sum."""
+        answer = report.sum
+        if answer is not None and answer.offer is not None:
+            known = {METRIC + name: (value, report.eval_samples) for name, value in sorted(report.metrics.items())[:MAX_METRICS]}
+            if report.train_loss is not None:
+                known[TRAIN_LOSS] = report.train_loss, report.samples
+            self._metrics = {name: (value, weight) for name, (value, weight) in known.items() if weight > 0 and abs(value) < LARGEST_VALUE}
+            answer = answer.model_copy(update={"metric_weights": {name: weight for name, (_, weight) in self._metrics.items()}})
+        return report.model_copy(update={"metrics": {}, "train_loss": None, "sum": answer})
 
     def masks(self, order: SumOrder) -> Masks:
         """Return the masks for the update for which this process has made the latest keys."""
@@ -92,14 +110,31 @@ class MaskedUpdates:
         """Answer any other step."""
         if not self._member.has_keys:
             return SumAnswer(unable=True)
+        if order.counted:
+            self._warn_of_difference(order)
         with _naming_lies():
             match order.step:
                 case SumStep.SHARE:
-                    return SumAnswer(boxes=self._member.share(order.cohort))
+                    return SumAnswer(boxes=self._member.share(order.cohort), metrics=self._mask_metrics(order))
                 case SumStep.AGREE:
                     return SumAnswer(signature=self._member.agree(order.counted))
                 case _:
                     return SumAnswer(shares=self._member.open(order.counted, order.signatures, order.boxes))
+
+    def _mask_metrics(self, order: SumOrder) -> dict[str, str]:
+        words = {name: self._member.mask_metric(name, *own, order.holders.get(name, ())) for name, own in self._metrics.items()}
+        if withheld := [name for name, word in words.items() if word is None]:
+            log_event(
+                "metrics_withheld", names=", ".join(withheld), why="too few organisations have them, or others than before in this round"
+            )
+        return {name: word for name, word in words.items() if word is not None}
+
+    def _warn_of_difference(self, order: SumOrder) -> None:
+        """Log if this sum and the one before differ by so few members that their difference tells of them."""
+        before, self._counted = self._counted, set(order.counted)
+        if before and 0 < len(differing := before ^ self._counted) < self._colluding + 2:
+            hint = "two sums that differ by few workers tell of them; quorum.percent: 100 or spec.privacy prevents that"
+            log_event("cohort_changed", round=order.cohort.context.round, workers=",".join(map(str, sorted(differing))), hint=hint)
 
     def _save(self, state: MemberState) -> None:
         write_atomically(self._state, state.model_dump_json(), mode=0o600)

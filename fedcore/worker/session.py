@@ -27,6 +27,7 @@ from fedcore.wire.methods import method_label
 from fedcore.wire.protocol import (
     COMPRESSION_HEADER,
     MAX_WAIT_SECONDS,
+    NEXT_HEADER,
     PROTOCOL,
     REPORT_HEADER,
     SUM64_HEADER,
@@ -103,6 +104,8 @@ class Session:
         self._instance = uuid.uuid4().hex
         self._abilities = Abilities()
         self._welcome: Welcome | None = None
+        self._given: dict[str, TaskOrder | None] = {}
+        """By session: the task that came with the answer to the last upload."""
         self._registering = threading.Lock()
         self._answered_at = time.monotonic()
         self._retrying = Retrying(
@@ -143,6 +146,9 @@ class Session:
 
     def next_task(self) -> TaskOrder:
         """Return the next task; wait for one up to a heartbeat interval."""
+        if (given := self._given.pop(self.id, None)) is not None:
+            self._ready.refresh()
+            return given
         wait, began = self._poll_seconds(), time.monotonic()
         order = self._call(TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True)
         if order.kind is TaskKind.WAIT:
@@ -181,7 +187,8 @@ class Session:
         session, repeated = self.id, False
         checksum, header = sum64(body), report.to_header()
         headers = {SUM64_HEADER: checksum, **({REPORT_HEADER: header} if header else {})}
-        headers |= {COMPRESSION_HEADER: compression} if compression else {}
+        # A compressed update has to hear at once that it counts, or what it has lost would be added twice.
+        headers |= {COMPRESSION_HEADER: compression} if compression else {NEXT_HEADER: "1"}
 
         def attempt() -> UploadReply:
             nonlocal repeated
@@ -194,6 +201,7 @@ class Session:
             reply = self._client.upload(round_number, base_id, body, session, headers)
             if reply.upload and reply.sum64 not in {None, checksum}:
                 raise TransientError("the upload was damaged on its way: the coordinator has another checksum", answered=True)
+            self._given = {session: reply.task}
             return reply
 
         try:

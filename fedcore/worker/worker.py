@@ -26,6 +26,7 @@ from fedcore.worker.simulation import ClientRunner
 from fedcore.worker.site_policy import PolicyGuard
 from fedcore.worker.state_dir import open_state_dir
 from fedcore.worker.task_runner import TaskRunner, import_entrypoint
+from fedcore.worker.versions import Versions
 from fedcore.worker.weights import WeightsFile
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class WorkerLoop:
         self._observer = observer or Observer()
         self._client = Client(options.coordinator, options.ca_file, self._observer)
         self._session = Session(options, self._client, signals.stopping, ready, self._observer)
+        self._versions = Versions(self._session)
         self._heartbeat = HeartbeatThread(self._session)
         self._masked: MaskedUpdates | None = None
         """Set if updates are masked. What a coordinator says later does not change that."""
@@ -198,14 +200,26 @@ class WorkerLoop:
         session = self._session.id
         with self._heartbeat.activity(order.round) as activity:
             if order.kind is TaskKind.EVALUATE:
-                report = runner.evaluate(order, WeightsFile(self._session.download(order.base, self._take_buffer())))
+                report = self._evaluate(order, runner, WeightsFile(self._versions.fetch(order.base, self._take_buffer())))
             elif self._finished is not None and self._finished.base == order.base.id:
                 report = self._finished
             else:
-                report = self._finished = runner.finish(order, WeightsFile(self._session.download(order.base, self._take_buffer())))
+                report = self._finished = runner.finish(order, WeightsFile(self._versions.fetch(order.base, self._take_buffer())))
         # With a new session the coordinator was restarted: it has the version evaluated first, and would take this for the answer.
         if not activity.superseded.is_set() and (order.kind is TaskKind.EVALUATE or self._session.id == session):
-            self._session.submit(order.round, self._policy.release(report, version=order.round))
+            self._session.submit(order.round, self._release(report, version=order.round))
+
+    def _evaluate(self, order: TaskOrder, runner: TaskRunner | ClientRunner, file: WeightsFile) -> UpdateReport:
+        if self._masked is None:
+            return runner.evaluate(order, file)
+        offer = self._masked.offer(order.round + 1, hashlib.sha256(file.body).hexdigest())  # first: the task may change the file
+        return runner.evaluate(order, file).model_copy(update={"sum": SumAnswer(offer=offer)})
+
+    def _release(self, report: UpdateReport, body: memoryview | None = None, **where: int) -> UpdateReport:
+        """Return what may leave the worker of a report as it is."""
+        if self._masked is None:
+            return self._policy.release(report, body, **where)
+        return self._masked.withhold_metrics(self._policy.release(report, body, **where, metrics_masked=True))
 
     def _update(self, order: TaskOrder, runner: TaskRunner | ClientRunner) -> None:
         """Make the update and deliver it. If the coordinator asks again for the last one, deliver it again without training."""
@@ -235,12 +249,12 @@ class WorkerLoop:
             if order.base is None:
                 file, report = runner.initialize(order)
             else:
-                file = WeightsFile(self._session.download(order.base, buffer))
+                file = WeightsFile(self._versions.fetch(order.base, buffer))
                 if grid is not None or self._packer is not None or self._clip_norm is not None:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
                 if report is not None and report.declined:
-                    self._session.submit(order.round, self._policy.release(report, declined_round=order.round))
+                    self._session.submit(order.round, self._release(report, declined_round=order.round))
                     return None
                 if report is not None and not activity.superseded.is_set():
                     changes = self._encode(order.round, file, base, report.samples)
@@ -302,7 +316,7 @@ class WorkerLoop:
     def _deliver(self, update: _Update) -> None:
         began, body = time.monotonic(), update.body
         with self._heartbeat.activity(None):
-            report = self._policy.release(update.report, body, round=update.round)
+            report = self._release(update.report, body, round=update.round)
             compression = self._packer.kind if self._packer is not None and update.changes is not None else ""
             uploaded = None if body is None else self._session.upload(update.round, update.base_id, body, report, compression)
         upload_seconds = time.monotonic() - began

@@ -2,8 +2,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from safetensors.numpy import load
 
-from fedcore.aggregation.compression import Packer, Unpacker, packed_size
+from fedcore.aggregation import BaseVersion
+from fedcore.aggregation.compression import Packer, StepRounder, Unpacker, apply_step, packed_size
 
 KINDS = ["bfloat16", "int8"]
 SIZES = {"bfloat16": 0.51, "int8": 0.27}
@@ -64,3 +66,26 @@ def test_what_is_not_finite_stays_so(files, kind, value):
     base, update = files.pack({"w": np.zeros(2, np.float32)}), files.pack({"w": np.float32([1, value])})
     body = Packer(kind).pack(files.checked(base).layout, memoryview(base), memoryview(update))
     assert not np.isfinite(np.frombuffer(unpack(files, base, kind, body)[-8:], np.float32)).all()
+
+
+@pytest.mark.parametrize("kind", ["bfloat16", "int8"])
+def test_a_step_gives_the_rounded_version_to_the_last_bit(files, kind):
+    random = np.random.default_rng(0)
+    old = {
+        "w": random.normal(size=70_000).astype(np.float32),
+        "h": np.float16([1, 2]),
+        "mask": np.float32([0, -np.inf]),
+        "n": np.int64([3]),
+    }
+    new = old | {"w": old["w"] + random.uniform(-0.01, 0.01, 70_000).astype(np.float32), "h": np.float16([1, 3]), "n": np.int64([4])}
+    before = files.pack(old)
+    base = BaseVersion(files.checked(before), files.read_at(before))
+    computed = memoryview(base.layout.encode() + files.pack(new)[base.layout.header_bytes :])
+    version, step = bytearray(), bytearray()
+    rounder = StepRounder(base, kind, version.extend, step.extend)
+    for start in range(0, len(computed), 99):
+        rounder.write(computed[start : start + 99])
+    assert apply_step(base.layout, before, memoryview(step), kind) == version
+    assert step == Packer(kind).pack(base.layout, memoryview(before), memoryview(files.pack(new))), "as an upload, also beside infinity"
+    for name, values in load(bytes(version)).items():
+        np.testing.assert_allclose(values, new[name], atol=0.01 / 240)

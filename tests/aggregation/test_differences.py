@@ -35,7 +35,7 @@ def test_each_update_is_compared_with_the_weighted_mean_of_the_others(files):
     compared = compare_updates(base, updates[::-1])
     for n, change in enumerate(changes):
         others, norm = np.average(np.delete(changes, n, 0), 0, np.delete(samples, n)), np.linalg.norm(change)
-        assert compared[n] == (f"w{n}", pytest.approx(norm), pytest.approx(change @ others / norm / np.linalg.norm(others)))
+        assert compared[n][:3] == (f"w{n}", pytest.approx(norm), pytest.approx(change @ others / norm / np.linalg.norm(others)))
 
 
 def test_a_huge_update_does_not_hide_where_the_others_point(files):

@@ -1,14 +1,15 @@
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.aggregation import ALGORITHMS, Checked, Rejected, UpdateFile, Workspace
-from fedcore.aggregation.fixed_point import Encoder, WordValidator, declare_grid, pack, signed, unpack
+from fedcore.aggregation import ALGORITHMS, Checked, InvalidResultError, Rejected, UpdateFile, Workspace
+from fedcore.aggregation.fixed_point import Encoder, FixedMean, WordValidator, declare_grid, pack, signed, unpack
 from fedcore.engine.reasons import Rejection
 
 BRAIN = {"codes": {"brain": "BF16"}}
@@ -149,3 +150,12 @@ def test_an_upload_of_another_length_is_refused(files):
     base = files.base({"w": np.zeros(7, np.float32)})
     assert WordValidator(base.layout, 40, 34).feed(b"").reason is Rejection.LENGTH
     assert WordValidator(base.layout, 40, 34).finish().detail.startswith("the upload has 34 bytes, expected 35")
+
+
+def test_a_sum_that_no_checked_updates_can_give_is_refused(files, base_of):
+    base, grid = base_of({"w": np.zeros(4, np.float32)}), declare_grid(40, 1.0, 1000)
+    for allowed, value in ((True, 1.0), (False, 1.01)):
+        mean = FixedMean(base, grid, Workspace())
+        update = send(files, grid.model_copy(update={"max_change": 2.0}), base, {"w": np.full(4, value, np.float32)}, 7, 0)
+        with nullcontext() if allowed else pytest.raises(InvalidResultError, match="a worker has sent wrong words or masks"):
+            list(mean.pieces(update))

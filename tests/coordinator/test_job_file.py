@@ -34,7 +34,11 @@ def job_input(read):
 
 
 def test_only_an_operator_may_leave_out_the_key_of_a_site(read, job_input):
-    spec = {**SPEC, "workers": {"replicas": 4, "sites": [{"name": "hospital", "indexes": "0"}]}}
+    spec = {
+        **SPEC,
+        "workers": {"replicas": 4, "sites": [{"name": "hospital", "indexes": "0"}]},
+        "security": {"secureAggregation": {"mode": "off"}},
+    }
     with pytest.raises(InvalidJobError) as raised:
         read({**JOB, "spec": spec})
     assert "publicKey of site hospital: required" in str(raised.value.problems[0])

@@ -83,6 +83,7 @@ def test_defaults_are_those_of_the_models(fresh):
     stored = json.loads(fresh.done("get", "fj", "mnist", "-o", "json"))
     expected = parse_job(stored).spec.model_dump(mode="json", by_alias=True, exclude_none=True)
     assert (expected.pop("startupDeadlineSeconds"), expected["quorum"].pop("lossGracePeriodSeconds")) == (1800, 900), "not for sites"
+    assert expected["transport"].pop("upload") == "weights", "not for masks"
     assert stored["spec"] == expected
 
 
@@ -116,7 +117,6 @@ def test_defaults_are_those_of_the_models(fresh):
             id="clipping without a base",
         ),
         pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
-        pytest.param({"aggregation.compareUpdates": True, "transport.upload": "fixed40"}, "with a grid", id="comparing words"),
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),
     ],
 )
@@ -150,6 +150,18 @@ def test_what_is_immutable_may_change_until_the_job_starts(fresh, path, value):
     fresh.done("replace", "-f", "-", given=job())
     begun(fresh)
     assert "is immutable once the job has started" in fresh.refused("replace", "-f", "-", given=job({path: value}))
+
+
+def test_three_sites_get_masks_and_keep_them(fresh):
+    sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
+    assert "with fewer than 3 sites" in fresh.refused("create", "-f", "-", given=job({"workers.sites": sites[:2]}))
+    assert "must be fixed32" in fresh.refused("create", "-f", "-", given=job({"workers.sites": sites, "transport.upload": "int8"}))
+    fresh.done("create", "-f", "-", given=job({"workers.sites": sites}))
+    spec = fresh.job().spec
+    assert (spec.security.secure_aggregation.mode, spec.transport.upload) == ("required", "fixed40")
+    begun(fresh)
+    assert "workers.replicas is immutable" in fresh.refused("scale", "fj/mnist", "--replicas=5")
+    assert "would turn masks on or off" in fresh.refused("replace", "-f", "-", given=job())
 
 
 def test_a_template_is_compared_down_to_its_leaves(fresh):

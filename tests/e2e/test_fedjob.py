@@ -39,7 +39,12 @@ def job(apiserver, namespace):
         "apiVersion": "fedcore.dev/v1alpha1",
         "kind": "FederatedJob",
         "metadata": {"name": NAME},
-        "spec": {"rounds": 20, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": 4}},
+        "spec": {
+            "rounds": 20,
+            "task": {"entrypoint": "my.task:make"},
+            "workers": {"replicas": 4},
+            "security": {"secureAggregation": {"mode": "off"}},
+        },
     }
     apiserver.apply(manifest, namespace=namespace)
     job = Written(apiserver, namespace)

@@ -83,16 +83,21 @@ def outside(cluster, tmp_path_factory):
     made.stop()
 
 
-def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, **quorum):
+def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", **quorum):
     """Apply a job with a worker for each site, and one of its own."""
     sites = [{"name": site, "indexes": str(index)} for index, site in enumerate(SITES)]
-    spec = {"rounds": rounds, "quorum": quorum, "workers": {"replicas": 3, "sites": sites}}
+    spec = {
+        "rounds": rounds,
+        "quorum": quorum,
+        "workers": {"replicas": 3, "sites": sites},
+        "security": {"secureAggregation": {"mode": masks}},
+    }
     return apply_slow_job(cluster, STUDY, name, spec)
 
 
 def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     sites = [outside.site(name) for name in SITES]
-    job = apply_study(cluster, "sepsis", rounds=4, percent=100)
+    job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100)
     assert job.wait_end() == "Completed"
     reports = [f"{name}/sepsis-*/report.json" for name in SITES]
     wait_until("what the sites keep", lambda: all(any(outside.folder.glob(report)) for report in reports))
@@ -149,6 +154,7 @@ def apply_large(cluster, name, megabytes, replicas, places, **more):
     }
     task = {"parameters": {"seconds": "0", "values": str(megabytes * 250_000)}}
     spec = {"rounds": 4, "quorum": {"percent": 100}, "evaluation": {"everyRounds": 0}, "task": task, "workers": workers, **more}
+    spec["security"] = {"secureAggregation": {"mode": "off"}}
     return apply_slow_job(cluster, STUDY, name, spec)
 
 

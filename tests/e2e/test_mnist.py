@@ -15,7 +15,7 @@ import yaml
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.commands import PATIENCE
 from tests.cluster.places import REPOSITORY
-from tests.e2e.jobs import Job
+from tests.e2e.jobs import Job, apply_job
 
 pytestmark = pytest.mark.e2e
 
@@ -95,3 +95,14 @@ def test_the_torch_image_trains_the_cnn(operator, cluster, namespace, torch_work
     cluster.kubectl("apply", f"--namespace={namespace}", "-f", "-", stdin=json.dumps(manifest))
     accuracy = complete(Job(cluster, namespace, "mnist"), began, seconds=2 * PATIENCE)
     assert accuracy > 0.95, "what a perceptron does not reach in these rounds"
+
+
+def test_clients_that_pods_simulate_give_the_model_of_a_process_for_each(operator, local_cluster, namespace, tmp_path):
+    spec = yaml.safe_load((EXAMPLES / "numpy.yaml").read_text())["spec"]
+    spec |= {"rounds": 3, "quorum": {"percent": 100}, "workload": {**spec.get("workload", {}), "policy": "fixed"}}
+    job = apply_job(local_cluster, namespace, "simulated", spec | {"simulation": {"clients": 4}, "workers": {"replicas": 2}})
+    assert job.wait_end() == "Completed"
+    same = ("--rounds=3", "--workers=4", "--set=spec.quorum.percent=100", "--set=spec.workload.policy=fixed")
+    for name, more in (("processes", ()), ("simulated", ("--simulate",))):
+        run_here(tmp_path / name, EXAMPLES / "numpy.yaml", *same, *more)
+        assert job.status().result.sha256 == hashlib.sha256((tmp_path / name / "model.safetensors").read_bytes()).hexdigest()

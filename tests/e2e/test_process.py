@@ -130,7 +130,14 @@ def test_an_event_of_the_coordinator_causes_a_poll(place, namespace):
         job = apply_job(place.cluster, namespace, "polled", {})
         asyncio.run(_poll_of_each_event(place.cluster, job))
         job.wait("progress", lambda status: status.progress is not None)
-        _check_metrics(polls, job)
+        deadline = time.monotonic() + 120
+        while True:  # the operator's counters follow the API by a moment
+            try:
+                _check_metrics(polls, job)
+                break
+            except (AssertionError, TypeError):
+                if time.monotonic() > deadline:
+                    raise
         job.kubectl("delete", "fj", "polled")
 
 

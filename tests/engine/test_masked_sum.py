@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import numpy as np
 import pytest
 
@@ -9,26 +11,28 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState, HeldSum
 from fedcore.engine.engine import Stage
 from fedcore.engine.reasons import EndReason, Rejection
-from fedcore.events import UpdateReceived
-from fedcore.secure_aggregation.opening import open_masks
+from fedcore.events import UpdateReceived, VersionEvaluated
 from fedcore.wire.protocol import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
 from support.masked_sums import Members, masked
 
-KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.SUM})
-WORDS = {index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(5)}
+KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.EVALUATE, TaskKind.SUM})
+WORDS = {index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(70)}
 
 
 class Masked:
     """A job in a bottle whose workers are members of masked sums."""
 
-    def __init__(self, bottle, replicas=5, percent=80):
+    def __init__(self, bottle, replicas=5, percent=80, **parts):
         self.make_bottle = bottle
         self.spec = {
             "replicas": replicas,
             "transport": {"upload": "fixed40"},
             "security": {"secureAggregation": {"mode": "required"}},
             "quorum": {"percent": percent},
+            **parts,
         }
+        self.evaluating = range(replicas)
+        """Workers with held-out data. Each has as many samples as its index and one, and its index as a metric."""
         self.members = Members(replicas)
         self.bottle = bottle(**self.spec)
         self.bottle.begin(kinds=KINDS)
@@ -43,17 +47,20 @@ class Masked:
     def work(self, index, attempt=1, *, updates=True):
         """Do what the engine asks of a worker now; return the kind of task or step."""
         task, member = self.bottle.task(index, attempt), self.members.all[index]
-        if task is None or task.kind is TaskKind.WAIT:
+        if task is None or task.kind in {TaskKind.WAIT, TaskKind.STOP}:
             return None
-        if task.kind is TaskKind.TRAIN:
+        weights = {"train_loss": 100} | ({"metrics.index": index + 1} if index in self.evaluating else {})
+        if task.kind in {TaskKind.TRAIN, TaskKind.EVALUATE}:
             offer = member.offer(self.bottle.engine.sum_context, self.members.random.randbytes(32))
-            self.answer(index, SumAnswer(offer=offer), attempt)
+            self.answer(index, SumAnswer(offer=offer, metric_weights=weights), attempt)
             return task.kind
         assert task.kind is TaskKind.SUM
         order = task.sum
         match order.step:
             case SumStep.SHARE:
-                self.answer(index, SumAnswer(boxes=member.share(order.cohort)), attempt)
+                boxes = member.share(order.cohort)
+                words = {name: member.mask_metric(name, index, weight, order.holders.get(name, ())) for name, weight in weights.items()}
+                self.answer(index, SumAnswer(boxes=boxes, metrics={name: word for name, word in words.items() if word}), attempt)
             case SumStep.UPLOAD if updates:
                 self.sums[index] = masked(member, order.boxes, WORDS[index])
                 masked_for = SumAnswer(cohort=order.cohort.digest)
@@ -76,7 +83,8 @@ class Masked:
         (write,) = [effect for effect in self.bottle.effects if isinstance(effect, msg.WriteVersion)]
         assert (write.version, write.masked.counted) == (version, tuple(counted))
         total = np.sum([self.sums[index] for index in counted], axis=0, dtype=np.uint64)
-        open_masks(write.masked.cohort, write.masked.counted, write.masked.shares).apply(total)
+        for part in write.masked.parts:
+            write.masked.open_masks(part).apply(total)
         expected = np.sum([WORDS[index] for index in counted], axis=0, dtype=np.uint64)
         np.testing.assert_array_equal(total % 2**40, expected % 2**40)
         recorded = [event.worker for event in self.bottle.records if isinstance(event, UpdateReceived) and event.result == "accepted"]
@@ -157,7 +165,7 @@ def test_coordinator_restarted_when_members_may_have_agreed(job):
     job.work(0)
     held = next(effect.state for effect in job.bottle.effects if isinstance(effect, msg.HoldSum))
     saved = EngineState(**job.bottle.versions[0], base="base0", size_bytes=1000, sha256=f"{0:064x}")
-    job.bottle = job.make_bottle(**job.spec, saved=saved, held=HeldSum.model_validate(held))
+    job.bottle = job.make_bottle(**job.spec, saved=saved, held=HeldSum.model_validate_json(json.dumps(held)))
     for index in range(5):
         job.members.restart(index)
         job.bottle.register(index, kinds=KINDS)
@@ -221,3 +229,92 @@ def test_a_member_that_is_unable_twice_is_not_asked_again(job):
         job.answer(4, SumAnswer(unable=True))
     finish(job, range(5))
     job.assert_opened(range(4))
+
+
+def leave(job, indexes):
+    for index in indexes:
+        job.bottle.reply(lambda ticket, index=index: msg.LeaveJob(f"s{index}.1", ticket, "left"))
+
+
+def test_the_sums_of_cells_add_up(bottle):
+    job = Masked(bottle, replicas=40)
+    job.work_until(SumStep.UPLOAD, range(40))
+    assert [(list(part.cohort.by_index), part.cohort.threshold) for part in job.bottle.engine.sum.parts] == [
+        (list(range(first, 40, 2)), 11) for first in (0, 1)
+    ]
+    leave(job, [0, 1, 2])
+    finish(job, range(3, 40))
+    job.assert_opened(range(3, 40))
+
+
+def test_a_cell_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
+    job = Masked(bottle, replicas=66, percent=60)
+    job.work_until(SumStep.UPLOAD, range(66))
+    leave(job, range(0, 33, 3))
+    finish(job, sorted(set(range(66)) - set(range(0, 33, 3))))
+    job.assert_opened([index for index in range(66) if index % 3])
+
+
+def test_a_quorum_of_two_organisations_is_no_sum(bottle):
+    sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
+    quorum = {"percent": 75, "roundTimeoutSeconds": 5, "lossGracePeriodSeconds": 1}
+    job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites}, quorum=quorum)
+    for index in range(8):
+        job.work(index)
+    job.bottle.wait(7)
+    assert job.bottle.engine.end.message.endswith("8 updates in; a masked sum needs 7 workers of 3 organisations, and lacks worker-8")
+
+
+@pytest.mark.parametrize(("evaluating", "means"), [(range(5), [40 / 15] * 2), ([0, 2, 4], [26 / 9] * 2), ([1, 2], [])])
+def test_only_the_means_of_loss_and_metrics_are_opened(bottle, evaluating, means):
+    job = Masked(bottle, rounds=2)
+    job.evaluating = evaluating
+    while job.bottle.engine.end is None:
+        done = [job.work(index) for index in range(5)]
+        assert any(done)
+    assert [event["train_loss"] for event in job.bottle.events("round_closed")] == [2.0, 2.0]
+    assert [event.metrics["index"] for event in job.bottle.records if isinstance(event, VersionEvaluated)] == pytest.approx(means)
+
+
+def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_lost(bottle):
+    job = Masked(bottle, rounds=1)
+    finish(job, range(5))
+    while job.bottle.engine.sum is None:
+        assert any(job.work(index) for index in range(5))
+    leave(job, [4])
+    for index in range(4):
+        job.work(index)
+    assert (job.bottle.engine.end.reason, job.bottle.engine.metrics) == (EndReason.COMPLETED, {})
+
+
+def test_a_member_that_leaves_each_sum_is_not_asked_a_third_time(job):
+    for _ in range(2):
+        job.work_until(SumStep.SHARE, range(5))
+        leave(job, [4])
+        job.bottle.register(4, kinds=KINDS)
+    unasked = job.members.all[4].offer(job.bottle.engine.sum_context, bytes(32))
+    assert job.answer(4, SumAnswer(offer=unasked)).result == "stale"
+    finish(job, range(5))
+    job.assert_opened(range(4))
+
+
+def test_missing_boxes_are_not_passed_on(job):
+    job.work_until(SumStep.SHARE, range(5))
+    job.answer(4, SumAnswer(boxes={}))
+    finish(job, range(5))
+    job.assert_opened(range(5))
+
+
+def test_keys_are_no_initial_weights(job, bottle):
+    offer = job.members.all[0].offer(job.bottle.engine.sum_context, bytes(32))
+    job.bottle = bottle(**job.spec)
+    for index in range(5):
+        job.bottle.register(index, kinds=KINDS)
+    assert job.answer(0, SumAnswer(offer=offer)).result == "stale"
+
+
+def test_a_job_ends_at_once_when_its_third_organisation_is_gone(bottle):
+    sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
+    job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites})
+    job.bottle.send(msg.GiveUpWorker(8, "it has no data", EndReason.NON_RETRYABLE_EXIT))
+    assert job.bottle.engine.end.message == "1 of 9 workers have failed for good, but the masked sums need them: it has no data"

@@ -141,8 +141,8 @@ def train_together(ruby, spawn, tmp_path, replicas=2, more=""):
 @pytest.mark.timeout(300)
 def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, tmp_path):
     grid = "  transport: {upload: fixed40, maxSamples: 1000}\n"
-    plain = train_together(ruby, spawn, tmp_path / "plain", 3, grid)
-    masked = train_together(ruby, spawn, tmp_path / "masked", 3, grid + "  security: {secureAggregation: {mode: required}}\n")
+    plain = train_together(ruby, spawn, tmp_path / "plain", 4, grid)
+    masked = train_together(ruby, spawn, tmp_path / "masked", 4, grid + "  security: {secureAggregation: {mode: required}}\n")
     assert (masked / "model.safetensors").read_bytes() == (plain / "model.safetensors").read_bytes()
     assert json.loads((masked / "summary.json").read_text())["metrics"]["accuracy"] > 0.5
 

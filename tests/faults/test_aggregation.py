@@ -13,7 +13,7 @@ import pytest
 from safetensors import safe_open
 
 from support import runs as support
-from support.runs import children
+from support.runs import children, hold, release
 
 
 @pytest.fixture
@@ -55,9 +55,18 @@ def test_categories_are_joined_by_index_also_after_the_coordinator_was_killed(ru
     first = 1 + 2 + 3  # categories after round 1, from which round 2 goes on
     assert tensors["categories"].tolist() == [[index, first + number] for index in range(3) for number in range(index + 2)]
 
-    process = runs.start(fields)
+    process = runs.start(fields, *hold(runs.folder, fields["spec.task.entrypoint"], 2))
     runs.wait_for(process, "round_closed", "round=1/2")
     os.kill(children(process)["coordinator"].pid, signal.SIGKILL)
+    release(runs.folder)
     done = runs.finish(process)
     assert (done.exit_code, done.summary["coordinator_restarts"]) == (0, 1), done.stderr
     assert done.model == reference.model
+
+
+def test_steps_are_a_quarter_of_the_bytes_and_who_has_missed_one_gets_the_same_version(runs):
+    fields = {"spec.transport.download": "int8", "spec.task.parameters.values": 500_000, "spec.aggregation.algorithm": "fedadam"}
+    calm = runs.run(fields, run_dir=runs.folder / "calm")
+    assert calm.exit_code == 0, calm.stderr
+    assert calm.summary["bytes"]["sent"] == pytest.approx(3 * 2_000_000 * (1 + 4 / 4), rel=0.01), "one version and four steps for each"
+    assert runs.run(fields, "--kill", "worker-1@2", "--kill", "coordinator@3").model == calm.model

@@ -38,6 +38,9 @@ def test_masked_run_has_the_same_bytes(runs, plain):
     assert_same(done, plain)
     uploaded = {int(row["bytes"]) for row in done.updates}
     assert uploaded == {50_000 * 5}
+    assert {(event["train_loss"], str(event["metrics"])) for event in done.named("update")} == {(None, "{}")}
+    for column in ("train_loss", "loss"):
+        assert [float(row[column]) for row in done.rounds] == pytest.approx([float(row[column]) for row in plain.rounds])
 
 
 @pytest.mark.timeout(180)

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import textwrap
 import xmlrpc.client
 from pathlib import Path
 
@@ -26,6 +27,7 @@ spec:
   rounds: 3
   task: {entrypoint: "drift_task:task", parameters: {seconds: "0.05", values: "10"}}
   quorum: {percent: 100, roundTimeoutSeconds: 100}
+  security: {secureAggregation: {mode: "off"}}
   workers:
     replicas: 2
     sites:
@@ -203,6 +205,18 @@ def test_sites_find_their_job_and_keep_its_model(study, tmp_path):
         assert site.wait(timeout=60) == 0
 
 
+def test_three_sites_mask_their_updates_without_asking(study, tmp_path):
+    third = study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
+    job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3") + textwrap.indent(third, 6 * " ")
+    study.restart(job, resume=False)
+    for name in ("hospital", "bank", "clinic"):
+        study.site(name)
+    assert study.coordinator.process.wait(timeout=180) == 0
+    assert {(one["bytes"], one["train_loss"]) for one in study.coordinator.events("update")} == {(10 * 5, None)}
+    assert [one["train_loss"] for one in study.coordinator.events("round_closed")] == pytest.approx([1, 1 / 2, 1 / 3])
+    assert {line["report"]["train_loss"] for line in audit(tmp_path, "sent") if line.get("round")} == {1, 1 / 2, 1 / 3}
+
+
 def test_a_site_trains_after_its_approval_until_the_code_changes(study, tmp_path):
     study.restart(study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000"), resume=False)
     study.worker("bank", 1)
@@ -261,6 +275,8 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(st
 
 
 def test_a_site_goes_on_after_an_outage_of_its_hub(study, tmp_path):
+    study.job = study.job.replace('seconds: "0.05"', 'seconds: "2"')
+    study.restart(study.job, resume=False)
     study.site("hospital")
     study.site("bank")
     until(lambda: study.coordinator.events("round_closed"))

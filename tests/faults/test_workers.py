@@ -7,6 +7,8 @@ from datetime import datetime
 
 import pytest
 
+from support.runs import hold
+
 EIGHT = {
     "spec.workers.replicas": 8,
     "spec.quorum.percent": 75,
@@ -63,7 +65,7 @@ def test_quorum_lost_when_nobody_comes_back_in_time(runs):
         "spec.quorum.roundTimeoutSeconds": 2,
         "spec.quorum.lossGracePeriodSeconds": 1,
     }
-    done = runs.run(fields, *kills(2, 0, 1, 2))
+    done = runs.run(fields, *kills(2, 0, 1, 2), *hold(runs.folder, "drift_task:task", 2))
     assert done.exit_code == 3, done.stderr
     assert (done.summary["reason"], done.summary["rounds_completed"], done.summary["worker_restarts"]) == ("QuorumLost", 1, 0)
     assert done.rounds[0]["outcome"] in {"full", "quorum"}
@@ -74,7 +76,13 @@ def test_quorum_lost_when_nobody_comes_back_in_time(runs):
 
 @pytest.mark.timeout(60)
 def test_a_worker_that_can_never_work_ends_the_job_in_its_own_words(runs):
-    done = runs.run({"spec.task.entrypoint": "drift_task:refusing", "spec.task.parameters.values": "100"})
+    done = runs.run(
+        {
+            "spec.task.entrypoint": "drift_task:refusing",
+            "spec.task.parameters.values": "100",
+            "spec.failurePolicy.restartBackoffSeconds": 600,
+        }
+    )
     assert done.exit_code == 1, done.stderr
     assert (done.summary["reason"], done.summary["rounds_completed"]) == ("NonRetryableExit", 0)
     assert "worker-1 cannot take part: spec.task.parameters.values: '100' is not allowed" in done.summary["message"]

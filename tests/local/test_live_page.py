@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.browser import Tab
+from support.runs import hold
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -25,7 +26,7 @@ spec:
 def test_the_page_names_the_causes_of_faults_the_end_and_where_the_results_are(runs, tmp_path):
     runs.job.write_text(JOB)
     faults = [part for index in (2, 3, 4) for part in ("--kill", f"worker-{index}@6")]
-    process = runs.start("--slow", "worker-1=8", *faults)
+    process = runs.start("--slow", "worker-1=1000", *faults, *hold(runs.folder, "fedcore.tasks.mnist:numpy_task", 6))
     address = runs.wait_for(process, "run_started").split("page=")[1].strip()
     with Tab(tmp_path / "browser", address) as tab:
         tab.wait_for(r"worker-2 is missing: killed \(exit 137\), restart 1 of 3 in 300 s")

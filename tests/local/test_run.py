@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from fedcore.report.write_report import INSTALL_HINT
+from support.runs import hold, release
 
 
 def test_a_run_ends_well_and_leaves_no_process_behind(runs):
@@ -51,7 +52,10 @@ def test_a_killed_worker_starts_again_and_the_round_waits_for_it(runs):
 
 
 def test_signs_of_life_are_answered_after_rounds_without_a_loss(runs):
-    done = runs.run("-q", "--kill", "worker-1@2", "--set", "spec.task.entrypoint=steps_task:speechless")
+    process = runs.start("-v", "--kill", "worker-1@2", *hold(runs.folder, "steps_task:speechless", 2))
+    runs.wait_for(process, "worker_exited")
+    release(runs.folder)
+    done = runs.finish(process)
     assert (done.exit_code, done.summary["worker_restarts"]) == (0, 1), done.stderr
     assert "HTTP 500" not in (runs.run_dir / "logs" / "worker-1.log").read_text()
 
@@ -105,13 +109,25 @@ def test_over_tls_a_run_ends_with_the_same_model(runs):
     model = (plain.run_dir / "model.safetensors").read_bytes()
     assert [event["url"].partition(":")[0] for event in plain.events if event["event"] == "listening"] == ["http"]
     runs.run_dir.rename(runs.folder / "plain")
-    process = runs.start("--json", "-v", "--set", "spec.security.tls=true", "--kill", "worker-1@2", "--kill", "coordinator@3")
+    process = runs.start(
+        "--json",
+        "-v",
+        "--set",
+        "spec.security.tls=true",
+        "--kill",
+        "worker-1@2",
+        "--kill",
+        "coordinator@3",
+        *hold(runs.folder, "steps_task:task", 3),
+    )
     runs.wait_for(process, "worker_registered")
     private = runs.run_dir / ".local"
     assert {path.name for path in private.iterdir()} >= {"ca.crt", "tls.crt", "tls.key"}
     authority = (private / "ca.crt").read_text()
     port = urlsplit(next(line for line in (runs.run_dir / "events.jsonl").read_text().split('"') if line.startswith("https://"))).port
     assert "-----BEGIN" in ssl.get_server_certificate(("127.0.0.1", port), ca_certs=private / "ca.crt")
+    runs.wait_for(process, "coordinator_exited")
+    release(runs.folder)
     secured = runs.finish(process)
     assert secured.exit_code == 0, secured.stderr
     assert [event["url"].partition(":")[0] for event in secured.events if event["event"] == "listening"] == ["https", "https"]

@@ -10,6 +10,8 @@ import signal
 
 import pytest
 
+from support.runs import hold, release
+
 TASK = '''
 """Weights that remember who trained them, in which order, and how often."""
 import os
@@ -143,14 +145,19 @@ def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
     assert "client 2: training failed: ValueError" in done.summary["message"]
 
 
-def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients):
+@pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
+def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
     chosen = ("-q", "--simulate", "--set", "spec.aggregation.algorithm=fedadam", "--rounds", "40")
     expected = model(clients.run(*chosen))
     clients.run_dir.rename(clients.folder / "undisturbed")
-    number = random.randrange(1, 40)
-    process = clients.start(*chosen[1:], "-v")
-    clients.wait_for(process, f"round_opened round={number}")
-    os.kill(process.pid, signal.SIGKILL)
-    process.communicate()
-    clients.wait_for_ends(clients.children())
+    chosen += (*hold(clients.folder, "clients_task:task", 40),)
+    for _ in range(kills):
+        process = clients.start(*chosen[1:], "-v")
+        for _ in range(random.randrange(1, 30 // kills)):
+            if "round=40" in clients.wait_for(process, "round_opened"):
+                break
+        os.kill(process.pid, signal.SIGKILL)
+        process.communicate()
+        clients.wait_for_ends(clients.children())
+    release(clients.folder)
     assert model(clients.run(*chosen)) == expected

@@ -6,6 +6,7 @@ import pytest
 
 from fedcore.secure_aggregation.errors import Lie, LieError
 from fedcore.secure_aggregation.member import Member, Trust
+from fedcore.secure_aggregation.metrics import open_metric
 from fedcore.sites import public_text
 from support.masked_sums import Members, context, make_cohort
 
@@ -128,3 +129,29 @@ def test_a_sum_on_which_too_few_agree(masking):
 def test_an_update_without_masks(members):
     members.all[0].refuse_clear(0)
     refuses(Lie.CLEAR_UPLOAD, members.all[0].refuse_clear, 1)
+
+
+def test_a_member_of_another_cell():
+    """A coordinator that could choose the cells would put a worker among those that help it."""
+    members = Members(40)
+    chosen = members.cohort(indexes=[0, 1, *range(2, 38, 2)]).model_copy(update={"threshold": 11})
+    refuses(Lie.OTHER_CELL, members.all[0].share, chosen)
+
+
+def test_a_metric_among_too_few_or_among_others_than_before(masking):
+    first = masking.all[0]
+    assert first.mask_metric("loss", -0.5, 10, [0, 1]) is None
+    assert first.mask_metric("loss", -0.5, 10, [1, 2, 3]) is None
+    words = [masking.all[index].mask_metric("loss", -0.5, 10, range(4)) for index in range(4)]
+    assert open_metric(words, 40) == -0.5
+    assert all(abs(open_metric(words[:count], 10 * count)) > 1e30 for count in (1, 2, 3))
+    masking.exchange(masking.cohort())
+    assert first.mask_metric("loss", -0.5, 10, range(3)) is None
+    assert first.mask_metric("loss", -0.5, 10, range(4)) not in {None, words[0]}
+
+
+def test_a_sum_of_one_worker_and_those_that_collude():
+    members = Members(7, colluding=2)
+    members.exchange(members.cohort())
+    assert members.all[0].mask_metric("loss", 1.0, 10, [0, 1, 2]) is None
+    refuses(Lie.SMALL_SUM, members.all[0].agree, [0, 1, 2])

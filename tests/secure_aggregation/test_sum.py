@@ -20,7 +20,7 @@ def random_words(index, size=40_000):
 @given(st.data())
 def test_masked_sum_is_the_plain_one(data):
     """Any number of members, some of them lost before their upload and others after it, some restarted."""
-    count, width = data.draw(st.integers(3, 40)), data.draw(st.sampled_from([32, 40, 64]))
+    count, width = data.draw(st.integers(3, 32)), data.draw(st.sampled_from([32, 40, 64]))
     members = Members(count, seed=data.draw(st.integers(0, 1000)))
     cohort = members.cohort(context(width=width))
     boxes = members.exchange(cohort)

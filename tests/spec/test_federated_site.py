@@ -39,7 +39,9 @@ def test_a_date_is_a_date():
 
 def spec(*sites, **more):
     workers = {"replicas": 4, "maxSamples": 50, "sites": sites}
-    return Spec.model_validate({"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": workers, **more})
+    return Spec.model_validate(
+        {"rounds": 1, "task": {"entrypoint": "a:b"}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}, **more}
+    )
 
 
 SITES = {"name": "a", "indexes": "1,9"}, {"name": "b", "indexes": "3", "maxSamples": 70}

@@ -55,6 +55,7 @@ def test_every_default_is_the_documented_one():
             "roundTimeoutSeconds": 600,
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
+            "lateRounds": 0,
         },
         "aggregation": {
             "algorithm": "fedavg",
@@ -64,7 +65,7 @@ def test_every_default_is_the_documented_one():
             "clipNorm": None,
             "compareUpdates": False,
         },
-        "transport": {"upload": "weights", "maxChange": 16.0, "maxSamples": 1_000_000},
+        "transport": {"upload": "weights", "download": "weights", "maxChange": 16.0, "maxSamples": 1_000_000},
         "simulation": None,
         "workers": {
             "replicas": 8,
@@ -89,7 +90,7 @@ def test_every_default_is_the_documented_one():
         "ttlSecondsAfterFinished": None,
         "cleanPodPolicy": "Running",
         "metrics": {"perWorker": "auto", "lingerSeconds": 45},
-        "security": {"tls": True, "secureAggregation": {"mode": "off", "colluding": 1, "minimumCohort": 3}},
+        "security": {"tls": True, "secureAggregation": {"mode": None, "colluding": 1, "minimumCohort": 3}},
         "privacy": None,
     }
 
@@ -289,13 +290,6 @@ def test_what_is_no_entrypoint(entrypoint):
             "2 is above maxNorm (1), so each clipped update would be rejected",
             id="clipping too little",
         ),
-        pytest.param(
-            {"aggregation": {"compareUpdates": True}, "transport": {"upload": "fixed40"}},
-            "spec",
-            "aggregation.compareUpdates",
-            "cannot be used with a grid, of which the coordinator reads only the sum",
-            id="comparing words",
-        ),
     ],
 )
 def test_rules_over_several_fields_name_the_one_to_look_at(changes, where, at, text):
@@ -452,3 +446,34 @@ def test_a_job_cannot_be_changed():
 )
 def test_every_field_is_documented_where_it_is_declared(model):
     assert {name: field.description for name, field in model.model_fields.items() if not field.description} == {}
+
+
+def with_sites(*places, **changes):
+    sites = [{"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(places)]
+    return job({"workers.sites": sites, "quorum.percent": 100, **changes})
+
+
+def test_three_sites_have_masks_unless_the_job_says_off():
+    spec = parse(with_sites("0", "1", "2")).spec
+    assert (spec.grid.width, [cell.threshold for cell in spec.cells]) == (40, [7]), "the five of the organiser may collude as one"
+    for places in (["0"], ["0", "1", "2"]):
+        spec = parse(with_sites(*places, security={"secureAggregation": {"mode": "off"}})).spec
+        assert (spec.masking, spec.grid) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("places", "changes", "words"),
+    [
+        ("01", {}, "fewer than 3 sites"),
+        ("0", {"security.secureAggregation.mode": "required"}, "masks need 3 organisations, and the job has 2"),
+        ("012", {"workers.replicas": 40}, "the cell of workers 1, 3, ... has 2"),
+        ("012", {"quorum.percent": 75}, "needs 7 of 8 workers"),
+        ("012", {"aggregation.algorithm": "concat"}, "cannot be used with masked updates"),
+        ("012", {"quorum.lateRounds": 1}, "cannot be used with masked updates"),
+        ("012", {"transport.upload": "weights"}, "cannot be used with masked updates"),
+    ],
+)
+def test_sites_never_lose_their_masks_silently(places, changes, words):
+    ((_, message),) = errors(with_sites(*places, **changes))
+    assert words in message
+    assert 'set security.secureAggregation.mode to "off"' in message

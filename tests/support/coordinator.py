@@ -129,7 +129,11 @@ class Worker:
         return self
 
     def task(self, wait=20.0):
-        return self.rpc.fedcore.next_task(self.session, wait)
+        """Return the next task, or ``wait`` after so many seconds. One poll ends after five at the latest."""
+        deadline = time.monotonic() + wait
+        while (task := self.rpc.fedcore.next_task(self.session, wait))["kind"] == "wait" and time.monotonic() < deadline:
+            pass
+        return task
 
     def put(self, round_number, base, body, *, length=None, headers=()):
         """Upload, and return the status and the answer."""

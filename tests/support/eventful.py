@@ -70,22 +70,29 @@ def _visit(run_dir: Path, metrics_port: int) -> None:
         with pytest.raises(xmlrpc.client.Fault):
             visitor.register(attempt=3, token="a guess")
         visitor.register(attempt=3, token=token)
-        late = _train_task(visitor)
-        weights = load(_get(visitor, late["base"]["href"]))
-        status, answer = visitor.put(late["round"], late["base"]["id"], save(weights))
+        late, status, answer = _upload(visitor, 0.0)
         assert status == 201, answer
         while not visitor.rpc.fedcore.heartbeat(visitor.session, late["round"], 0.5, 5.0)["superseded"]:
             pass
         assert visitor.submit(late["round"], late["base"]["id"], answer["upload"])["result"] == "stale"
 
-        broken = _train_task(visitor)
-        weights["output.bias"][3] = np.nan
-        status, answer = visitor.put(broken["round"], broken["base"]["id"], save(weights))
+        _, status, answer = _upload(visitor, np.nan)
         assert (status, answer["result"]) == (422, "rejected"), answer
         visitor.rpc.fedcore.leave(visitor.session, "done")
     finally:
         for proxy in coordinator.proxies:
             proxy("close")()
+
+
+def _upload(visitor: Worker, change: float) -> tuple[dict, int, dict]:
+    """Upload a base with one value changed. The round in which a worker joins does not wait for it, so it may take the next."""
+    while True:
+        task = _train_task(visitor)
+        weights = load(_get(visitor, task["base"]["href"]))
+        weights["output.bias"][3] += change
+        status, answer = visitor.put(task["round"], task["base"]["id"], save(weights))
+        if status != 409:
+            return task, status, answer
 
 
 def _port(run_dir: Path) -> int:

@@ -92,7 +92,7 @@ class App:
         self.discarded += 1
         return UploadRefusal(422, UploadReply(result="rejected", reason="layout: wrong")) if self.spoil else None
 
-    async def weights(self, session, version):
+    async def weights(self, session, version, *, step=False):
         if version != 7:
             return UploadRefusal(404, UploadReply(result="refused", reason="not kept"))
         return ModelFile(self.weights_path, "abc")

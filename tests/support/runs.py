@@ -8,6 +8,7 @@ import json
 import os
 import re
 import select
+import shutil
 import subprocess
 import sys
 import time
@@ -139,6 +140,17 @@ class Runs:
             if process.poll() is None:
                 process.kill()
             process.communicate()
+
+
+def hold(folder, entrypoint, first_round):
+    """Return the arguments with which a run's task waits from this round on, until `release`."""
+    shutil.copy(TASK.with_name("held_task.py"), folder)
+    fields = {"entrypoint": "held_task:Held", "parameters.held": entrypoint, "parameters.heldFrom": first_round}
+    return [f"--set=spec.task.{path}={value}" for path, value in fields.items()]
+
+
+def release(folder):
+    (folder / "released").touch()
 
 
 def assert_no_request_failed(run_dir):

@@ -11,7 +11,7 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fedcore.aggregation.fixed_point import pack
-from fedcore.engine.quorum import opening_threshold
+from fedcore.secure_aggregation.cells import opening_threshold
 from fedcore.secure_aggregation.cohort import SumCohort, SumContext
 from fedcore.secure_aggregation.member import Member, MemberState, Trust
 
@@ -44,6 +44,13 @@ def make_vectors():
         "threshold": threshold,
         "cohort": cohort.digest,
         "boxes": sent,
+        "metric": {
+            "name": "metrics.accuracy",
+            "values": [index / 4 for index in counted],
+            "weight": 10,
+            "holders": counted,
+            "words": [members[index].mask_metric("metrics.accuracy", index / 4, 10, counted) for index in counted],
+        },
         "words": [update.tolist() for update in updates],
         "uploads": uploads,
         "counted": counted,

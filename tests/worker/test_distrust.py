@@ -89,8 +89,8 @@ def test_polls_that_are_answered_at_once_slow_the_worker_down(server, start):
         polls.append(time.monotonic())
         with server.changed:
             server.changed.notify_all()
-        return {"kind": "wait" if len(polls) < 12 else "stop"}
+        return {"kind": "wait" if len(polls) < 13 else "stop"}
 
     server.next_task = next_task
     start(server.url).end()
-    assert polls[-1] - polls[0] >= 1.1
+    assert polls[-1] - polls[0] >= 1.1, "eleven were sent after the first had arrived, and before the last"

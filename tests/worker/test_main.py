@@ -56,7 +56,7 @@ def test_task_that_ignores_superseded_is_killed_after_the_drain_time(server, spa
 def test_second_signal_ends_the_process_at_once(server, spawn):
     server.add_tasks(server.train(1))
     process = spawn("Unresponsive")
-    server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
+    server.wait_for(lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat")))
     process.send_signal(signal.SIGTERM)
     assert "drain signal=SIGTERM" in "".join(iter_until(process.stderr, "drain signal=SIGTERM"))
     process.send_signal(signal.SIGTERM)

@@ -47,7 +47,7 @@ def test_training_loss_is_missing_before_the_first_task(server, spawn):
 def test_epochs_of_superseded_training_are_counted_in_part(server, spawn):
     server.add_tasks(server.train(1, work={"epochs": 4.0, "deadline_seconds": 60.0}))
     _, url = start(spawn, "HalfDone")
-    server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
+    server.wait_for(lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat")))
     server.supersede(1)
     seen = scrape_until(url, lambda seen: seen.value("fedcore_worker_tasks_total", result="superseded"))
     assert seen.value("fedcore_worker_local_epochs_total") == 2

@@ -185,7 +185,7 @@ def test_same_round_with_another_base_is_trained_again(server, start):
 def test_superseded_training_stops_and_is_acknowledged(server, start):
     server.add_tasks(server.train(1))
     run = start(server.url, "Endless")
-    server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
+    server.wait_for(lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat")))
     server.supersede(1)
     server.wait_for(lambda: any(params[3] == 0.0 for params in server.params_of("fedcore.heartbeat")))
     polls = len(server.params_of("fedcore.next_task"))

@@ -78,6 +78,7 @@ class Unresponsive(Toy):
     """Never asks whether it is superseded."""
 
     def train(self, weights, work):
+        work.report(0.5)
         TRAINED.append(work.round)
         threading.Event().wait()
 

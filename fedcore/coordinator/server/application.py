@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.storage.spool import IncomingUpload
     from fedcore.events import Event
-    from fedcore.wire.protocol import UploadReply
+    from fedcore.wire.protocol import TaskOrder, UploadReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +114,14 @@ class Application(Protocol):
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Return status and answer for an upload whose body is complete and has this checksum."""
 
+    async def next_task(self, session: str) -> TaskOrder | None:
+        """Return the next task of a worker whose update was accepted, if there is one within a moment."""
+
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Forget an upload. Return the answer if its ``write`` has raised `BodyRefusedError`."""
 
-    async def weights(self, session: str, version: int) -> ModelFile | UploadRefusal:
-        """Return the file of a version. The session exists."""
+    async def weights(self, session: str, version: int, *, step: bool = False) -> ModelFile | UploadRefusal:
+        """Return the file of a version, or of the step to it. The session exists."""
 
     def authenticate(self, session: str) -> str:
         """Return the place whose worker has this session, or an empty string. Transfers are limited by place."""

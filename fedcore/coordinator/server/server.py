@@ -30,7 +30,7 @@ from fedcore.coordinator.server.request import HeadReader, response_head
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
 from fedcore.log import log_failure
-from fedcore.wire.protocol import HUB_PATH, RPC_PATH, uploads_path, weights_path
+from fedcore.wire.protocol import HUB_PATH, RPC_PATH, STEP_SUFFIX, uploads_path, weights_path
 
 if TYPE_CHECKING:
     from fedcore.coordinator.server.application import Application, Routes
@@ -76,7 +76,7 @@ def _non_blocking(listener: socket.socket) -> socket.socket:
 
 _RPC_PATHS = frozenset({RPC_PATH, HUB_PATH + RPC_PATH})
 _UPLOADS = re.compile(re.escape(uploads_path(0))[:-1] + "([0-9]{1,9})")
-_WEIGHTS = re.compile(re.escape(weights_path(0))[:-1] + "([0-9]{1,9})")
+_WEIGHTS = re.compile(re.escape(weights_path(0))[:-1] + f"([0-9]{{1,9}})({STEP_SUFFIX})?")
 _ACCEPT_BATCH = 64
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _RETRY_ACCEPT_SECONDS = 0.1

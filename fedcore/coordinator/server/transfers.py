@@ -16,7 +16,7 @@ import ssl
 import struct
 import threading
 import time
-from typing import TYPE_CHECKING, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, NoReturn, TypeAlias, TypeVar
 
 from fedcore.aggregation import LONG_PIECE_BYTES, PIECE_BYTES
 from fedcore.coordinator.errors import BodyRefusedError, HttpError, IncompleteBodyError, SlowReaderError, StalledError
@@ -25,7 +25,7 @@ from fedcore.coordinator.server.connection import CONTINUE
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.request import response_head
 from fedcore.wire.checksum import Sum64
-from fedcore.wire.protocol import COMPRESSION_HEADER, REPORT_HEADER, SUM64_HEADER
+from fedcore.wire.protocol import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.limits import Limits, MinimumRate
     from fedcore.coordinator.server.request import RequestHead
     from fedcore.coordinator.storage.spool import IncomingUpload
+    from fedcore.wire.protocol import UploadReply
 
 
 ReadPiece: TypeAlias = "Callable[[int, int], memoryview]"
@@ -287,6 +288,7 @@ class ModelCache:
         return True
 
 
+T = TypeVar("T")
 _JSON = "application/json"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 
@@ -317,17 +319,21 @@ class TransferEndpoint:
         StalledError, IncompleteBodyError
             The client is too slow, or has disconnected.
         """
-        await self._count("put_upload", self._put(connection, head, round_number))
+        status, reply, session = await self._count("put_upload", self._put(connection, head, round_number), lambda answer: answer[0])
+        if reply.result == "accepted" and NEXT_HEADER.lower() in head.headers:  # a long poll, which has no slot and is not timed
+            reply = reply.model_copy(update={"task": await self._app.next_task(session)})
+        body = reply.model_dump_json(exclude_none=True).encode()
+        await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
 
     async def get(self, connection: ClientConnection, head: RequestHead, version: int) -> None:
         """Send a version, or a range of it. Raises like `put`."""
-        await self._count("get_weights", self._get(connection, head, version))
+        await self._count("get_weights", self._get(connection, head, version), int)
 
-    async def _count(self, method: str, request: Awaitable[int]) -> None:
+    async def _count(self, method: str, request: Awaitable[T], status_of: Callable[[T], int]) -> T:
         """Count the answer to a request. Refusals with a reason are counted by the server."""
         began = time.monotonic()
         try:
-            status = await request
+            answer = await request
         except HttpError as refusal:
             if not refusal.reason:
                 self._app.answered(method, _CODES.get(refusal.status, "bad_request"), time.monotonic() - began)
@@ -337,9 +343,10 @@ class TransferEndpoint:
         except Exception:
             self._app.answered(method, "error", time.monotonic() - began)
             raise
-        self._app.answered(method, _CODES.get(status, "error"), time.monotonic() - began)
+        self._app.answered(method, _CODES.get(status_of(answer), "error"), time.monotonic() - began)
+        return answer
 
-    async def _put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> int:
+    async def _put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> tuple[int, UploadReply, str]:
         session, place = self._session(connection, head)
         length = head.body_length()
         base = head.headers.get("fedcore-base", "")
@@ -354,9 +361,7 @@ class TransferEndpoint:
                 _refuse(incoming)
             checksum = await self._receive(connection, session, length, incoming, expects_continue=head.expects_continue)
             status, reply = await self._app.finish_upload(incoming, checksum)
-            body = reply.model_dump_json(exclude_none=True).encode()
-            await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
-            return status
+        return status, reply, session
 
     @contextlib.asynccontextmanager
     async def _only(self, place: str, connection: ClientConnection) -> AsyncIterator[None]:
@@ -424,7 +429,7 @@ class TransferEndpoint:
         if head.length:
             raise HttpError(400, "a GET must not have a body")
         async with self._downloads.taken(place):
-            found = await self._app.weights(session, version)
+            found = await self._app.weights(session, version, step=head.path.endswith(STEP_SUFFIX))
             if isinstance(found, UploadRefusal):
                 _refuse(found, close=False)
             try:
@@ -457,12 +462,13 @@ class TransferEndpoint:
             await connection.send(opening + os.pread(file, length, start), self._limits.pace)
         else:
             loop = asyncio.get_running_loop()
+            cached = None if head.path.endswith(STEP_SUFFIX) else self._cache.reader(version, file, size)  # it knows one file of a version
             await loop.run_in_executor(
                 self._pool,
                 _send_file,
                 connection.sock,
                 opening,
-                self._cache.reader(version, file, size) or _read_from(file),
+                cached or _read_from(file),
                 start,
                 length,
                 lambda: loop.call_soon_threadsafe(self._app.heard, session),

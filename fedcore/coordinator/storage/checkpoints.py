@@ -95,6 +95,10 @@ class CheckpointStore:
         """Return the path of a version's weights."""
         return self._folder / f"{version:06d}.safetensors"
 
+    def step_path(self, version: int) -> Path:
+        """Return the path of the step to a version (``transport.download``). It is not synced, and is removed with the version."""
+        return self.path(version).with_suffix(".step")
+
     def newest(self) -> StoredVersion | None:
         """Return the newest undamaged version, and remove newer ones; None if there is none."""
         for leftover in self._folder.glob("*.tmp"):

@@ -5,6 +5,7 @@ Members open one sum for each round. So once the first one may have agreed, a re
 
 from __future__ import annotations
 
+import json
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -51,7 +52,7 @@ class HeldSums:
     def read(self, round_number: int) -> HeldSum | None:
         """Return the state of the sum of this round, if there is one."""
         try:
-            held = HeldSum.model_validate_json(self._state.read_bytes())
+            state = self._state.read_bytes()
         except FileNotFoundError:
             return None
-        return held if held.round.number == round_number else None
+        return HeldSum.model_validate_json(state) if json.loads(state)["round"]["number"] == round_number else None

@@ -6,6 +6,7 @@ each upload costs as much as the round itself. Uploads are never synced to disk:
 
 from __future__ import annotations
 
+import mmap
 import os
 from contextlib import suppress
 from dataclasses import dataclass
@@ -41,6 +42,10 @@ class SpoolFile:
         """Return None: the bytes have to be read."""
         return
 
+    def map(self) -> memoryview:
+        """Return the complete body, to change it in place."""
+        return memoryview(mmap.mmap(self.descriptor, self.position))
+
     def room(self, size: int) -> None:  # noqa: ARG002 - same signature as in SpoolMemory
         """Return None: the bytes have to be received elsewhere."""
         return
@@ -69,6 +74,10 @@ class SpoolMemory:
     def memory(self) -> memoryview:
         """The body so far."""
         return self._bytes[: self.position]
+
+    def map(self) -> memoryview:
+        """Return the complete body, to change it in place."""
+        return self.memory
 
     def room(self, size: int) -> memoryview:
         """Return the memory for the next ``size`` bytes. If they are received there, `write` does not copy them."""

@@ -268,7 +268,7 @@ def wait_for_it(coordinator):
 
 
 def answer_nothing(coordinator):
-    return begin(coordinator)[0]
+    return [Worker(coordinator, index).register() for index in range(2)]
 
 
 def send_bad_weights(coordinator):

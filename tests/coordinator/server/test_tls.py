@@ -152,9 +152,9 @@ def test_a_client_that_goes_away_during_the_handshake_costs_nothing(running, fil
     ],
 )
 def test_a_handshake_that_does_not_go_on_ends_like_a_slow_head(serve, files, part, counted):
-    running = serve(head_seconds=0.2)
+    running, greeting = serve(head_seconds=0.2), hello(files)[part]
     with http_app.Client(running.reach()) as client:
-        client.send(hello(files)[part])
+        client.send(greeting)
         client.file.read()  # until it is closed
         running.until(lambda: running.app.refusals == counted)
 

@@ -48,7 +48,7 @@ def plan(pods, status, changes=None, failures=()):
 FIRST_WORKERS = [f"create worker-{index}-1" for index in range(4)]
 RESTARTED = {"workerIndexes": [{"index": 1, "attempt": 2, "restarts": 1}], "workers": {"started": "0,2-3"}}
 SCALED_DOWN = {"workerIndexes": [{"index": 3, "attempt": 2}], "workers": {"started": "0-2"}}
-SITE = {"workers.sites": [{"name": "hospital", "indexes": "2-3"}]}
+SITE = {"security.secureAggregation.mode": "off", "workers.sites": [{"name": "hospital", "indexes": "2-3"}]}
 ENDING = {"ending": {"reason": "DeadlineExceeded", "since": ago(1)}, "coordinator": {}}
 SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), attemptBase=2)
 

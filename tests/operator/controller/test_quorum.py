@@ -46,7 +46,10 @@ def test_count_workers():
     ],
 )
 def test_workers_of_sites_count_as_the_coordinator_hears_them(progress, poll, ready):
-    job = make_job({"workers.sites": [{"name": "hospital", "indexes": "2-3"}]}, running_status(progress=progress))
+    job = make_job(
+        {"security.secureAggregation.mode": "off", "workers.sites": [{"name": "hospital", "indexes": "2-3"}]},
+        running_status(progress=progress),
+    )
     workers = count_workers(job.status, job, observe(*all_pods(2), poll=poll), NOW).workers
     assert (workers.ready, workers.active, workers.display) == (ready, 2, f"{ready}/4")
 

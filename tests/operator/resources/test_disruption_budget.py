@@ -19,7 +19,9 @@ def test_worker_budget(replicas, percent, available):
 
 
 def test_sites_have_no_pods_to_evict():
-    _check(make_job({"workers.replicas": 4, "workers.sites": [{"name": "a", "indexes": "0-2"}]}), 0)
+    _check(
+        make_job({"workers.replicas": 4, "security.secureAggregation.mode": "off", "workers.sites": [{"name": "a", "indexes": "0-2"}]}), 0
+    )
 
 
 def _check(job, available):

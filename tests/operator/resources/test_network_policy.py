@@ -51,7 +51,7 @@ def test_network_policies():
 def test_only_jobs_with_sites_can_be_reached_through_the_gateway():
     gateway = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "gateway"}
     allowed = []
-    for changes in ({}, {"workers.sites": [{"name": "a", "indexes": "0"}]}):
+    for changes in ({}, {"security.secureAggregation.mode": "off", "workers.sites": [{"name": "a", "indexes": "0"}]}):
         peers = network_policies(make_job(changes), SETTINGS)[0]["spec"]["ingress"][0]["from"]
         allowed.append(gateway in [peer["podSelector"]["matchLabels"] for peer in peers])
     assert allowed == [False, True]

@@ -47,7 +47,17 @@ def job(namespace, name, *sites, phase="Running", **spec):
     metadata = {"name": name, "namespace": namespace, "uid": f"{namespace}-{name}", "creationTimestamp": "2026-11-25T12:00:00Z"}
     workers = {"replicas": 3, "sites": [{"name": site, "indexes": str(index)} for index, site in enumerate(sites)]}
     status = {"phase": phase, "coordinator": {"publicKey": COORDINATOR}}
-    return {"metadata": metadata, "spec": {"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": workers, **spec}, "status": status}
+    return {
+        "metadata": metadata,
+        "spec": {
+            "rounds": 2,
+            "task": {"entrypoint": "a:b"},
+            "workers": workers,
+            "security": {"secureAggregation": {"mode": "off"}},
+            **spec,
+        },
+        "status": status,
+    }
 
 
 def site(namespace, name, key, **spec):

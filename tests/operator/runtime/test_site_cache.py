@@ -36,7 +36,14 @@ def site(**spec):
 @pytest.fixture
 def api():
     sites = [{"name": "hospital", "indexes": "1"}]
-    return Sites({"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2, "sites": sites}})
+    return Sites(
+        {
+            "rounds": 2,
+            "task": {"entrypoint": "a:b"},
+            "workers": {"replicas": 2, "sites": sites},
+            "security": {"secureAggregation": {"mode": "off"}},
+        }
+    )
 
 
 def test_a_change_of_a_site_reaches_the_coordinator(api):

@@ -15,7 +15,7 @@ import urllib.request
 import pytest
 
 from support.coordinator import start_coordinator, stop_coordinator
-from support.runs import TASK
+from support.runs import TASK, hold, release
 
 LIMIT_SECONDS = 100
 JOB = """\
@@ -77,8 +77,14 @@ def folder(tmp_path_factory):
         "MLFLOW_ALLOW_FILE_STORE": "true",
     }
     command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", "run", "--json", "-q", "--no-report"]
-    done = subprocess.run(command, cwd=path, env=environment, capture_output=True, text=True, timeout=LIMIT_SECONDS)
-    assert done.returncode == 0, done.stderr
+    command += hold(path, "drift_task:task", 1)  # on a busy machine, the libraries take longer to import than a run waits after its end
+    with subprocess.Popen(command, cwd=path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        deadline = time.monotonic() + LIMIT_SECONDS
+        while time.monotonic() < deadline and not all(any(path.glob(one)) for one in ("run/tensorboard/*", "mlruns/*/*/params/rounds")):
+            time.sleep(0.1)
+        release(path)
+        _, errors = process.communicate(timeout=LIMIT_SECONDS)
+    assert process.returncode == 0, errors
     return path
 
 

@@ -10,8 +10,7 @@ spec:
     listKind: FederatedJobList
     plural: federatedjobs
     singular: federatedjob
-    shortNames:
-    - fj
+    shortNames: [fj]
   scope: Namespaced
   versions:
   - name: v1alpha1
@@ -65,8 +64,7 @@ spec:
       openAPIV3Schema:
         description: Trains one model on the data of several workers, which stays with them.
         type: object
-        required:
-        - spec
+        required: [spec]
         properties:
           apiVersion:
             type: string
@@ -102,8 +100,7 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 512
-                required:
-                - entrypoint
+                required: [entrypoint]
               rounds:
                 description: Number of rounds to train. Can be increased while the job runs.
                 type: integer
@@ -200,8 +197,7 @@ spec:
                           description: Resource requests and limits of the worker's container. If unset, those of ``workers.template`` apply.
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
-                      required:
-                      - indexes
+                      required: [indexes]
                       x-kubernetes-validations:
                       - message: set claimName or volume, not both
                         rule: '!(has(self.claimName) && has(self.volume))'
@@ -253,9 +249,7 @@ spec:
                           description: Most samples that each of its workers may have. If unset, ``workers.maxSamples`` applies.
                           type: integer
                           minimum: 1
-                      required:
-                      - name
-                      - indexes
+                      required: [name, indexes]
                     x-kubernetes-list-type: atomic
                   maxSamples:
                     description: 'Most samples that a worker may have; one that registers with more is refused. It limits the weight of each worker in the mean, which
@@ -269,8 +263,7 @@ spec:
                     minimum: 0
                     maximum: 100
                     default: 3
-                required:
-                - replicas
+                required: [replicas]
                 x-kubernetes-validations:
                 - message: set stateClaimName or stateClaimTemplate, not both
                   rule: '!(has(self.stateClaimName) && has(self.stateClaimTemplate))'
@@ -281,6 +274,7 @@ spec:
                   percent: 75
                   minWorkers: 1
                   roundTimeoutSeconds: 600
+                  lateRounds: 0
                 properties:
                   percent:
                     description: Percentage of the asked workers whose updates a round needs, rounded up.
@@ -315,6 +309,12 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 1000
+                  lateRounds:
+                    description: '1: a slow worker goes on when its round closes. What it has changed counts in the next round, at half weight.'
+                    type: integer
+                    minimum: 0
+                    maximum: 1
+                    default: 0
                 x-kubernetes-validations:
                 - message: graceSeconds must not be greater than roundTimeoutSeconds
                   rule: '!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds'
@@ -333,10 +333,7 @@ spec:
                   policy:
                     description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after one in time. ``deadline``: by measured speed.'
                     type: string
-                    enum:
-                    - aimd
-                    - deadline
-                    - fixed
+                    enum: [aimd, deadline, fixed]
                     default: aimd
                   epochs:
                     description: Passes over a worker's data per round. Fractions are allowed.
@@ -399,15 +396,7 @@ spec:
 
                       The result does not depend on the order of arrival.'
                     type: string
-                    enum:
-                    - fedavg
-                    - fedavgm
-                    - fedadagrad
-                    - fedadam
-                    - fedyogi
-                    - trimmedmean
-                    - sum
-                    - concat
+                    enum: [fedavg, fedavgm, fedadagrad, fedadam, fedyogi, trimmedmean, sum, concat]
                     default: fedavg
                   parameters:
                     description: 'Parameters of the algorithm. ``fedavgm`` has ``learningRate`` (default 1) and ``momentum`` (0.9). The adaptive ones have
@@ -437,7 +426,7 @@ spec:
                     type: number
                     minimum: 0
                   clipNorm:
-                    description: Workers scale a longer difference down to this L2 norm, so that it still counts.
+                    description: A longer difference is scaled down to this L2 norm, so that it still counts.
                     type: number
                     minimum: 1.0e-09
                   compareUpdates:
@@ -450,10 +439,10 @@ spec:
                 - message: clipNorm must not be greater than maxNorm
                   rule: '!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm'
               transport:
-                description: How workers send their updates.
+                description: How updates and versions are sent.
                 type: object
                 default:
-                  upload: weights
+                  download: weights
                   maxChange: 16.0
                   maxSamples: 1000000
                 properties:
@@ -464,15 +453,13 @@ spec:
 
                       worker''s samples, as integers of so many bits on one grid for all workers. ``fixed40`` is finer than float32 for most models. Only for
 
-                      algorithms that start from the mean of the updates.'
+                      algorithms that start from the mean. If unset, ``weights``, or ``fixed40`` with masks.'
                     type: string
-                    enum:
-                    - weights
-                    - bfloat16
-                    - int8
-                    - fixed32
-                    - fixed40
-                    - fixed64
+                    enum: [weights, bfloat16, int8, fixed32, fixed40, fixed64]
+                  download:
+                    description: '``bfloat16`` and ``int8``: the step from one version to the next is rounded so, and workers download only that.'
+                    type: string
+                    enum: [weights, bfloat16, int8]
                     default: weights
                   maxChange:
                     description: 'With a grid: largest change of one value in a round. An update beyond it is rejected with the reason ``out_of_range``. The smaller
@@ -502,8 +489,7 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 100000
-                required:
-                - clients
+                required: [clients]
               coordinator:
                 description: Pod and checkpoints of the coordinator, which averages the updates.
                 type: object
@@ -604,10 +590,7 @@ spec:
               cleanPodPolicy:
                 description: 'Pods to delete when the job has ended: those that are still running, all, or none.'
                 type: string
-                enum:
-                - Running
-                - All
-                - None
+                enum: [Running, All, None]
                 default: Running
               metrics:
                 description: The coordinator's Prometheus metrics.
@@ -619,10 +602,7 @@ spec:
                   perWorker:
                     description: 'Which workers have metrics of their own. ``auto``: all in a job of up to 200 workers, otherwise 50 of them.'
                     type: string
-                    enum:
-                    - auto
-                    - always
-                    - never
+                    enum: [auto, always, never]
                     default: auto
                   lingerSeconds:
                     description: Time that the coordinator waits for a last scrape after the job has ended.
@@ -638,37 +618,32 @@ spec:
                   secureAggregation:
                     colluding: 1
                     minimumCohort: 3
-                    mode: 'off'
                 properties:
                   tls:
                     description: Use TLS on a cluster. ``fedcore run`` uses it only if the job file sets this to true.
                     type: boolean
                     default: true
                   secureAggregation:
-                    description: Masks on the updates, so that the coordinator learns only their sum.
+                    description: Let the coordinator learn only the sum of the updates.
                     type: object
                     default:
-                      mode: 'off'
                       colluding: 1
                       minimumCohort: 3
                     properties:
                       mode:
-                        description: '``required``: no update is sent without masks. Needs a grid (``transport.upload``).'
+                        description: '``required``: no update is sent without masks. If unset, that holds in a job with sites.'
                         type: string
-                        enum:
-                        - 'off'
-                        - required
-                        default: 'off'
+                        enum: ['off', required]
                       colluding:
                         description: 'Number of organisations that may side with the coordinator without learning a single update. With more, more members have to answer
 
-                          before a sum can be opened. A worker without a site counts as an organisation.'
+                          before a sum can be opened. In a job without sites, each worker is one.'
                         type: integer
                         minimum: 0
                         maximum: 100
                         default: 1
                       minimumCohort:
-                        description: Fewest organisations in a sum. Of a sum of two, each would know the other's update.
+                        description: Fewest organisations in a sum, at least ``colluding`` + 2. Of a sum of two, each would know the other's update.
                         type: integer
                         minimum: 3
                         maximum: 1000
@@ -681,8 +656,7 @@ spec:
                     description: 'What is protected: one training sample of one worker.'
                     type: string
                     default: record
-                    enum:
-                    - record
+                    enum: [record]
                   epsilon:
                     description: Budget of each worker for the whole job; less is more private. The noise follows from it, with rounds, epochs and batch size.
                     type: number
@@ -703,30 +677,26 @@ spec:
                     description: Evaluate versions on the workers' held-out data. These metrics get no noise, so the held-out records are not protected.
                     type: boolean
                     default: false
-                required:
-                - epsilon
+                required: [epsilon]
               managedBy:
                 description: Name of another controller that manages this job. FedCore's operator ignores the job if this is set.
                 type: string
                 minLength: 1
                 maxLength: 63
-            required:
-            - task
-            - rounds
-            - workers
+            required: [task, rounds, workers]
             x-kubernetes-validations:
             - message: quorum.minWorkers must not be greater than workers.replicas
               rule: self.quorum.minWorkers <= self.workers.replicas
             - message: with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset
-              rule: self.security.secureAggregation.mode == 'off' || (self.transport.upload.startsWith('fixed') && !has(self.quorum.workersPerRound))
+              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''off'' : size(self.workers.sites) == 0) || (!has(self.transport.upload) || self.transport.upload.startsWith(''fixed'')) && !has(self.quorum.workersPerRound)'
             - message: this transport.upload has no meaning with simulated clients or this algorithm; use weights
-              rule: self.transport.upload == 'weights' || (!has(self.simulation) && self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi', 'trimmedmean'] && (!self.transport.upload.startsWith('fixed') || self.aggregation.algorithm in ['fedavg', 'fedavgm', 'fedadagrad', 'fedadam', 'fedyogi']))
+              rule: '!has(self.transport.upload) || self.transport.upload == ''weights'' || (!has(self.simulation) && self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean''] && (!self.transport.upload.startsWith(''fixed'') || self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'']))'
+            - message: 'with fewer than 3 sites, set security.secureAggregation.mode: "off"'
+              rule: has(self.security.secureAggregation.mode) || !(size(self.workers.sites) in [1, 2])
             - message: privacy cannot be used with simulated clients
               rule: '!(has(self.privacy) && has(self.simulation))'
             - message: clipNorm and compareUpdates cannot be used with simulated clients
               rule: '!has(self.simulation) || !(has(self.aggregation.clipNorm) || self.aggregation.compareUpdates)'
-            - message: compareUpdates cannot be used with a grid
-              rule: '!(self.aggregation.compareUpdates && self.transport.upload.startsWith(''fixed''))'
             - message: managedBy is immutable
               rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
             - message: quorum.workersPerRound is not for simulated clients; use simulation.clientsPerRound
@@ -746,15 +716,7 @@ spec:
               phase:
                 description: Summary of the state. The conditions give the reasons.
                 type: string
-                enum:
-                - ''
-                - Pending
-                - Suspended
-                - Starting
-                - Running
-                - Degraded
-                - Succeeded
-                - Failed
+                enum: ['', Pending, Suspended, Starting, Running, Degraded, Succeeded, Failed]
               startTime:
                 description: Time at which the job was started or last resumed.
                 type: string
@@ -779,9 +741,7 @@ spec:
                     description: Image of the workers.
                     type: string
                     maxLength: 512
-                required:
-                - coordinator
-                - worker
+                required: [coordinator, worker]
               attemptBase:
                 description: Attempt of the workers that ``workerIndexes`` does not list.
                 type: integer
@@ -847,9 +807,7 @@ spec:
                         description: Time of the end.
                         type: string
                         format: date-time
-                    required:
-                    - reason
-                    - time
+                    required: [reason, time]
               workers:
                 description: Totals over all workers.
                 type: object
@@ -949,11 +907,8 @@ spec:
                           description: Time of the end.
                           type: string
                           format: date-time
-                      required:
-                      - reason
-                      - time
-                  required:
-                  - index
+                      required: [reason, time]
+                  required: [index]
                 x-kubernetes-list-type: atomic
               quorum:
                 description: Whether there are enough workers.
@@ -1023,9 +978,7 @@ spec:
                           description: Value as a string.
                           type: string
                           maxLength: 32
-                      required:
-                      - name
-                      - value
+                      required: [name, value]
                     x-kubernetes-list-type: atomic
                   metricsVersion:
                     description: Number of the last evaluated version. Version *n* is the model after *n* rounds.
@@ -1059,12 +1012,7 @@ spec:
                           description: Number of workers without an accepted update.
                           type: integer
                           minimum: 0
-                      required:
-                      - round
-                      - seconds
-                      - accepted
-                      - required
-                      - late
+                      required: [round, seconds, accepted, required, late]
                     x-kubernetes-list-type: atomic
                   slowestWorkers:
                     description: The three slowest workers.
@@ -1086,10 +1034,7 @@ spec:
                           description: Time between the worker's task and its update.
                           type: string
                           maxLength: 32
-                      required:
-                      - worker
-                      - round
-                      - seconds
+                      required: [worker, round, seconds]
                     x-kubernetes-list-type: atomic
                   observedTime:
                     description: Time of the report.
@@ -1111,9 +1056,7 @@ spec:
                     description: Time of the request.
                     type: string
                     format: date-time
-                required:
-                - reason
-                - since
+                required: [reason, since]
               restarts:
                 description: Number of restarts of the coordinator and the workers.
                 type: integer
@@ -1146,9 +1089,7 @@ spec:
                           description: Value as a string.
                           type: string
                           maxLength: 32
-                      required:
-                      - name
-                      - value
+                      required: [name, value]
                     x-kubernetes-list-type: atomic
                   artifact:
                     description: File with the model, in the run directory.
@@ -1158,8 +1099,7 @@ spec:
                     description: SHA-256 of that file.
                     type: string
                     maxLength: 64
-                required:
-                - reason
+                required: [reason]
               conditions:
                 description: Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed.
                 type: array
@@ -1175,10 +1115,7 @@ spec:
                     status:
                       description: Whether the condition is true.
                       type: string
-                      enum:
-                      - 'True'
-                      - 'False'
-                      - Unknown
+                      enum: ['True', 'False', Unknown]
                     reason:
                       description: Reason for the status, as one word for programs.
                       type: string
@@ -1196,14 +1133,9 @@ spec:
                       description: Generation of the job that the condition is based on.
                       type: integer
                       minimum: 0
-                  required:
-                  - type
-                  - status
-                  - reason
-                  - lastTransitionTime
+                  required: [type, status, reason, lastTransitionTime]
                 x-kubernetes-list-type: map
-                x-kubernetes-list-map-keys:
-                - type
+                x-kubernetes-list-map-keys: [type]
         x-kubernetes-validations:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
@@ -1233,7 +1165,9 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
-        - message: workers.replicas is immutable once a job with simulated clients has started
-          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+        - message: workers.replicas is immutable once a job with masks or simulated clients has started
+          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && (has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''off'' : size(self.spec.workers.sites) == 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+        - message: these sites would turn masks on or off in a job that has started
+          rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
           rule: '!has(oldSelf.?status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'

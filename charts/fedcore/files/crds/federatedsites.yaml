@@ -10,8 +10,7 @@ spec:
     listKind: FederatedSiteList
     plural: federatedsites
     singular: federatedsite
-    shortNames:
-    - fs
+    shortNames: [fs]
   scope: Namespaced
   versions:
   - name: v1alpha1
@@ -39,8 +38,7 @@ spec:
       openAPIV3Schema:
         description: An organisation that may take part in the jobs of this namespace, with workers of its own.
         type: object
-        required:
-        - spec
+        required: [spec]
         properties:
           apiVersion:
             type: string
@@ -65,8 +63,7 @@ spec:
                 description: Last day on which the site may take part, in UTC, for example 2027-06-30. If unset, there is none.
                 type: string
                 format: date
-            required:
-            - publicKey
+            required: [publicKey]
           status:
             description: What the hub last heard of the site.
             type: object
@@ -103,9 +100,7 @@ spec:
                       description: Why not, in the words of the site.
                       type: string
                       maxLength: 1024
-                  required:
-                  - job
-                  - reason
+                  required: [job, reason]
                 x-kubernetes-list-type: atomic
         x-kubernetes-validations:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last

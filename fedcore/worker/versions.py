@@ -1,0 +1,53 @@
+"""Get the versions of the model: as complete files, or as the step from the one before (``transport.download``)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from fedcore.aggregation.compression import apply_step, packed_size
+from fedcore.aggregation.safetensors_header import PREFIX_BYTES, Layout, header_size
+from fedcore.log import log_event
+from fedcore.wire.protocol import STEP_SUFFIX
+from fedcore.worker.errors import ModelGoneError
+
+if TYPE_CHECKING:
+    from fedcore.wire.protocol import Base
+    from fedcore.worker.session import Session
+
+
+class Versions:
+    """Downloads versions, and keeps a copy of the last one if the job has steps."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._kept: tuple[Base, bytes] | None = None
+
+    def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
+        """Return the file of a version, which the caller may change. Takes and raises what `Session.download` does."""
+        file = self._derive(base) or self._session.download(base, buffer)
+        self._kept = (base, bytes(file)) if self._session.welcome.steps else None
+        return file
+
+    def _derive(self, base: Base) -> bytearray | None:
+        """Make a version from the one that is kept, if that can be done."""
+        if self._kept is None:
+            return None
+        before, kept = self._kept
+        if before.id == base.id:
+            return bytearray(kept)
+        if base.step is None or before.version + 1 != base.version:
+            return None
+        layout = Layout.from_header(kept[: header_size(kept[:PREFIX_BYTES])])
+        try:
+            step = self._session.download(
+                base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": packed_size(layout, base.step)})
+            )
+        except ModelGoneError:
+            return None
+        file = apply_step(layout, kept, memoryview(step), base.step)
+        if xxhash.xxh3_128_hexdigest(file) == base.id:
+            return file
+        log_event("step_unusable", version=base.version)
+        return None
