@@ -18,6 +18,7 @@ class MaskedSum
     @run, @index, @workers, @grid = welcome.values_at("run_id", "index", "replicas", "grid")
     @colluding = [welcome["masking"]["colluding"], 1].max
     @fewest = [welcome["masking"]["minimum_cohort"], @colluding + 2].max
+    @seed, @per_round = welcome["seed"], welcome["masking"].fetch("per_round", @workers)
     @identity = OpenSSL::PKey.generate_key("ED25519")
     @signed_round = 0
   end
@@ -79,12 +80,22 @@ class MaskedSum
 
   private
 
+  def own_cell
+    left = (0...@workers).to_a
+    order = (@workers - 1).downto(0).map do |last|
+      place = (OpenSSL::Digest.digest("SHA256", "draw:#{@seed}:#{@round}:#{last}").unpack1("N") >> 1) % (last + 1)
+      left[place].tap { left[place] = left[last] }
+    end
+    sample = order.each_slice(@per_round).find { |one| one.include?(@index) }.sort
+    cells = (sample.size + 31) / 32
+    sample.select.with_index { |_, position| position % cells == sample.index(@index) % cells }
+  end
+
   def join(members, threshold)
     demand(members.include?(@offer), "old_cohort")
     known = members.all? { |one| signed?(one, one["signature"], keys_text(one)) }
     demand(known && members.uniq { |one| one["index"] } == members, "unknown_key")
-    cells = (@workers + 31) / 32
-    cell = (@index % cells...@workers).step(cells).to_a
+    cell = own_cell
     demand(members.all? { |one| cell.include?(one["index"]) }, "other_cell")
     places = members.map { |one| one["signer"] }.tally.values
     demand(places.size >= @fewest && threshold.between?((cell.size + places.max(@colluding).sum) / 2 + 1, members.size), "small_cohort")

@@ -173,7 +173,8 @@ class Engine:
         self._sha256 = ""
         self.sum: MaskedSum | None = None
         """The masked sum of the open round, or of the last evaluation, once there is one."""
-        self._cells = spec.cells
+        self._cells = spec.cells(1 if saved is None else saved.version + 1)
+        """Those of the round after the current version."""
         self._final_offers: dict[int, SumAnswer] = {}
         """Keys for the masked sum of the last evaluation, by index."""
         self._uploads: dict[int, tuple[Worker, msg.SubmitUpdate, float]] = {}
@@ -647,14 +648,34 @@ class Engine:
         current, replicas = self.round, self.spec.workers.replicas
         assert current is not None
         number = asked(self.spec.quorum, replicas)
+        if self._cells and self._draws:
+            return self._draw_cells(current, number, now)
         missing = number - sum(self._counts_as_asked(index, one) for index, one in current.participants.items())
         if missing <= 0:  # as at most inputs of a round
             return []
         order: Iterable[int] = draw_order(self.spec.seed, current.number, replicas) if self._draws else range(replicas)
         if now < self._rejoin_until:  # after a restart of the coordinator, those who were asked before have a moment to come back
             order = islice(order, number)
-        known = (self.members.at(index) for index in order if index not in current.participants)
-        return list(islice((worker for worker in known if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds), missing))
+        return list(islice(self._unasked(current, order), missing))
+
+    def _draw_cells(self, current: Round, number: int, now: float) -> list[Worker]:
+        """Return who has yet to be asked in the cells of the first ``number`` workers, and in as many more as a quorum needs."""
+        drawn: list[Worker] = []
+        places = usable = 0
+        for cell in self._cells:
+            if places >= number and (usable >= self.required or now < self._rejoin_until):
+                break
+            new = list(self._unasked(current, cell.organisations))
+            before = (i for i in cell.organisations if i in current.participants and self._counts_as_asked(i, current.participants[i]))
+            places += len(cell.organisations)
+            usable += len(cell.members({*before, *(worker.index for worker in new)}))
+            drawn += new
+        return drawn
+
+    def _unasked(self, current: Round, indexes: Iterable[int]) -> Iterable[Worker]:
+        """Yield those of these workers that could train, and that the round has not asked."""
+        known = (self.members.at(index) for index in indexes if index not in current.participants)
+        return (worker for worker in known if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds)
 
     def _counts_as_asked(self, index: int, participant: Participant) -> bool:
         """Say whether a participant has delivered its update, or still may."""
@@ -787,6 +808,7 @@ class Engine:
         if self.stage is Stage.ENDED:
             return
         self.version, self.base, self._size_bytes, self._sha256 = event.version, event.base, event.size_bytes, event.sha256
+        self._cells = self.spec.cells(event.version + 1)
         closed, self._closing_events = self._closing_events, []
         self._out += closed
         self.recent = [*self.recent, *(event.fields() for event in closed if isinstance(event, RoundClosed))][-_RECENT_ROUNDS:]
@@ -1508,12 +1530,13 @@ class Engine:
         old, before = self.spec, self.size
         fixed = (*DEFINING_PARTS, "coordinator", "security")
         kept = {name: getattr(old, name) for name in (*fixed, *(("workers",) if old.simulation else ()))}  # their clients are dealt
-        if old.masking is not None:  # members demand that most of the declared workers open a sum
-            kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})
         if old.excludes_late_updates:
             kept["quorum"] = spec.quorum.model_copy(update={"late_rounds": 0})
+        if old.masking is not None:  # members compute their cells from both
+            kept["workers"] = spec.workers.model_copy(update={"replicas": old.workers.replicas})
+            kept["quorum"] = kept["quorum"].model_copy(update={"workers_per_round": old.quorum.workers_per_round})
         self.spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
-        self._cells = self.spec.cells
+        self._cells = self.spec.cells((self.version or 0) + 1)
         if self.size != before:
             self._record(SpecChanged(**self.size))
         if self.spec.workers.replicas != old.workers.replicas:

@@ -20,12 +20,14 @@ All cells take each step together. The last evaluation of a job is a sum that en
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from fedcore.secure_aggregation.cells import Cell, opening_threshold
 from fedcore.secure_aggregation.cohort import SumCohort
+from fedcore.secure_aggregation.errors import CannotOpenError
 from fedcore.secure_aggregation.metrics import open_metric
 from fedcore.secure_aggregation.opening import open_masks
 from fedcore.wire.protocol import SumOrder, SumStep
@@ -83,6 +85,8 @@ class MaskedSum:
     """Whether the sum is on disk."""
     signatures: dict[int, str] = field(default_factory=dict)
     shares: dict[int, dict[int, str]] = field(default_factory=dict)
+    opened: list[int] = field(default_factory=list)
+    """Numbers of the cells whose shares give the secrets of their members."""
 
     @classmethod
     def begin(cls, cells: Iterable[Cell], context: SumContext, offers: Mapping[int, SumAnswer], colluding: int) -> MaskedSum:
@@ -165,6 +169,10 @@ class MaskedSum:
                 self.signatures[index] = answer.signature
             elif step is SumStep.OPEN and answer.shares is not None:
                 self.shares[index] = answer.shares
+                if part.cell.number not in self.opened:
+                    with suppress(CannotOpenError):  # too few, or one is wrong
+                        self.open_masks(part)
+                        self.opened.append(part.cell.number)
         return self._is_over(step)
 
     def add_upload(self, index: int) -> None:
@@ -232,6 +240,6 @@ class MaskedSum:
             case SumStep.UPLOAD:
                 return SumProgress.WAITS if self.are_enough({*self.uploaded, *expected}, required) else SumProgress.NEEDS_NEW_KEYS
             case _ if self._can_open(self.shares):
-                return SumProgress.IS_OPEN
+                return SumProgress.WAITS if len(self.opened) < len(self.parts) and expected and in_time else SumProgress.IS_OPEN
             case _:
                 return SumProgress.WAITS if self._can_open(self.members - set(self.unable)) else SumProgress.CANNOT_BE_OPENED

@@ -2,6 +2,9 @@
 
 A worker knows its cell from its index and the number of workers, so the coordinator cannot choose who hides whom. Indexes are dealt out in
 turn, which spreads the neighbouring places of a site over all cells.
+
+If rounds ask only some workers, the order in which a round draws them is cut into samples, and each sample into cells. So each worker still
+has one cell in a round, and those that drop out are replaced by a further cell, not one by one.
 """
 
 from __future__ import annotations
@@ -10,6 +13,8 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore.engine.seeds import draw_order
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
@@ -17,10 +22,16 @@ if TYPE_CHECKING:
 CELL_WORKERS = 32
 
 
-def split_cells(workers: int) -> list[range]:
-    """Return the indexes of each cell. Their sizes differ by at most one."""
-    count = -(-workers // CELL_WORKERS)
-    return [range(first, workers, count) for first in range(count)]
+def split_cells(workers: int, per_round: int | None = None, seed: int = 0, round_number: int = 0) -> list[list[int]]:
+    """Return the indexes of each cell, in the order in which a round asks them. In a sample their sizes differ by at most one."""
+    size = min(per_round or workers, workers)
+    order = list(range(workers) if size == workers else draw_order(seed, round_number, workers))
+    cells = []
+    for start in range(0, workers, size):
+        sample = sorted(order[start : start + size])
+        count = -(-len(sample) // CELL_WORKERS)
+        cells += [sample[first::count] for first in range(count)]
+    return cells
 
 
 def opening_threshold(workers: int, organisations: Iterable[str], colluding: int) -> int:
@@ -59,7 +70,7 @@ class Cell:
         return inside if len(inside) >= self.threshold and self.hides(indexes) else []
 
 
-def make_cells(organisations: Sequence[str], colluding: int, minimum_cohort: int) -> list[Cell]:
-    """Return the cells of a job. ``organisations`` has that of each worker."""
-    names = ({index: organisations[index] for index in cell} for cell in split_cells(len(organisations)))
+def make_cells(cells: Iterable[Iterable[int]], organisations: Sequence[str], colluding: int, minimum_cohort: int) -> list[Cell]:
+    """Return the cells with these indexes. ``organisations`` has that of each worker."""
+    names = ({index: organisations[index] for index in cell} for cell in cells)
     return [Cell(number, cell, opening_threshold(len(cell), cell.values(), colluding), minimum_cohort) for number, cell in enumerate(names)]

@@ -38,6 +38,8 @@ class MemberState(Message):
     """The text on those that count that was signed last."""
     signed_rounds: Mapping[str, int] = Field(default_factory=dict)
     """By run: the last round for which there was one."""
+    draws: Mapping[str, tuple[int | None, int]] = Field(default_factory=dict)
+    """By run: `Trust.draw`. With another one after a restart, the same update could get into the sums of two cells."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,12 +56,15 @@ class Trust:
         Organisations that may side with the coordinator.
     roster : mapping or None
         Public key of the organisation at each index. Without it, a coordinator can invent members.
+    draw : (int or None, int)
+        Number of workers that a round asks, if not all, and the job's seed.
     """
 
     workers: int
     minimum_cohort: int = 3
     colluding: int = 1
     roster: Mapping[int, str] | None = None
+    draw: tuple[int | None, int] = (None, 0)
 
     @property
     def fewest(self) -> int:
@@ -112,7 +117,9 @@ class Member:
     def offer(self, context: SumContext, root: bytes) -> KeyOffer:
         """Make keys for a sum. ``root``: 32 random bytes that were never used before."""
         self._refuse_round(context)
-        self._keep(context=context, root=root.hex(), cohort=None)
+        if self._state.draws.get(context.run, self._trust.draw) != self._trust.draw:
+            raise LieError(Lie.OTHER_CELL, "seed or workersPerRound are not those with which this run began; start a new run")
+        self._keep(context=context, root=root.hex(), cohort=None, draws={**self._state.draws, context.run: self._trust.draw})
         self._offered = True
         return self._offer
 
@@ -226,7 +233,7 @@ class Member:
                 raise LieError(Lie.UNKNOWN_KEY, f"the roster has another key for worker-{one.index}, or none")
             if not is_signed(one.signer, one.signature, one.text(cohort.context)):
                 raise LieError(Lie.UNKNOWN_KEY, f"the keys of worker-{one.index} are not signed by its organisation for this sum")
-        cell = next((cell for cell in split_cells(trust.workers) if self._index in cell), range(0))
+        cell = next((cell for cell in split_cells(trust.workers, *trust.draw, cohort.context.round) if self._index in cell), [])
         if strangers := cohort.by_index.keys() - set(cell):
             raise LieError(Lie.OTHER_CELL, f"worker-{min(strangers)} is not in the cell of this worker, in a job of {trust.workers}")
         signers = [one.signer for one in members]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections import Counter
 from itertools import combinations
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
@@ -22,7 +23,7 @@ from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.fixed_point import declare_grid
 from fedcore.engine.quorum import asked, required
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
-from fedcore.secure_aggregation.cells import Cell, make_cells
+from fedcore.secure_aggregation.cells import Cell, make_cells, split_cells
 from fedcore.spec.indexes import parse_indexes
 from fedcore.wire.protocol import MAX_EPSILON, Masking, PrivacyPlan
 
@@ -642,9 +643,8 @@ class Spec(Model):
         json_schema_extra=rules(
             rule("self.quorum.minWorkers <= self.workers.replicas", "quorum.minWorkers must not be greater than workers.replicas"),
             rule(
-                f"{_UNMASKED}"
-                " || (!has(self.transport.upload) || self.transport.upload.startsWith('fixed')) && !has(self.quorum.workersPerRound)",
-                "with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset",
+                f"{_UNMASKED} || !has(self.transport.upload) || self.transport.upload.startsWith('fixed')",
+                "with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64",
             ),
             rule(
                 "!has(self.transport.upload) || self.transport.upload == 'weights'"
@@ -756,7 +756,6 @@ class Spec(Model):
         excluded = {
             "aggregation.algorithm": self.aggregation.algorithm not in _WITH_GRID,
             "aggregation.maxShare": self.aggregation.max_share,
-            "quorum.workersPerRound": self.quorum.workers_per_round,
             "quorum.lateRounds": self.quorum.late_rounds,
             "simulation": self.simulation,
             "transport.upload": "upload" in self.transport.model_fields_set and self.grid is None,
@@ -789,27 +788,37 @@ class Spec(Model):
     def masking(self) -> Masking | None:
         """The job's demands on masked sums; None if updates are not masked."""
         secure = self.security.secure_aggregation
+        if secure.mode != "required":
+            return None
         fewest = max(secure.minimum_cohort, secure.colluding + 2)
-        return None if secure.mode != "required" else Masking(minimum_cohort=fewest, colluding=secure.colluding)
+        return Masking(minimum_cohort=fewest, colluding=secure.colluding, per_round=self.quorum.workers_per_round)
 
-    @property
-    def cells(self) -> list[Cell]:
-        """The groups of workers that mask their updates together; none if updates are not masked."""
+    def cells(self, round_number: int) -> list[Cell]:
+        """Return the groups of workers that mask their updates together in a round; none if updates are not masked."""
         masking = self.masking
-        return [] if masking is None else make_cells(self.workers.organisations, masking.colluding, masking.minimum_cohort)
+        if masking is None:
+            return []
+        indexes = split_cells(self.workers.replicas, masking.per_round, self.seed, round_number)
+        return make_cells(indexes, self.workers.organisations, masking.colluding, masking.minimum_cohort)
 
     @model_validator(mode="after")
     def _sums_can_be_opened(self) -> Self:
-        if self.masking is None:
+        masking, replicas = self.masking, self.workers.replicas
+        if masking is None:
             return self
-        replicas, enough, cells = self.workers.replicas, required(self.quorum, self.workers.replicas), self.cells
+        count, enough, cells = asked(self.quorum, replicas), required(self.quorum, replicas), self.cells(1)
+        if count < replicas:  # the worst draw has the places of the largest organisations
+            names = [name for name, places in Counter(self.workers.organisations).most_common() for _ in range(places)]
+            cells = make_cells((range(len(cell)) for cell in split_cells(count)), names, masking.colluding, masking.minimum_cohort)
         for cell in cells:
-            if (count := len(set(cell.organisations.values()))) < cell.minimum_cohort:
+            if (found := len(set(cell.organisations.values()))) < cell.minimum_cohort:
+                need = f"masks need {cell.minimum_cohort} organisations"
+                if count < replicas:
+                    raise broken(("quorum.workersPerRound", f"{need}, and a round may draw only {found}; raise or remove it{_OR_OFF}"))
                 where = "the job" if len(cells) == 1 else f"the cell of workers {cell.number}, {cell.number + len(cells)}, ..."
-                text = f"masks need {cell.minimum_cohort} organisations, and {where} has {count}; add sites{_OR_OFF}"
-                raise broken(("security.secureAggregation", text))
+                raise broken(("security.secureAggregation", f"{need}, and {where} has {found}; add sites{_OR_OFF}"))
         if enough < (least := sum(cell.threshold for cell in cells)):
-            text = f"a masked sum needs {least} of {replicas} workers, but the quorum requires only {enough}; raise quorum.percent{_OR_OFF}"
+            text = f"a masked sum needs {least} of {count} workers, but the quorum requires only {enough}; raise quorum.percent{_OR_OFF}"
             raise broken(("security.secureAggregation", text))
         return self
 
@@ -925,8 +934,9 @@ class FederatedJob(Model):
             *(rule(f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started") for path in _IMMUTABLE),
             rule(
                 f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
-                " || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
-                "workers.replicas is immutable once a job with masks or simulated clients has started",
+                " || self.spec.workers.replicas == oldSelf.spec.workers.replicas"
+                " && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound",
+                "workers.replicas and workersPerRound are immutable once a job with masks or simulated clients has started",
             ),
             rule(
                 f"{_NOT_STARTED} || has(self.spec.security.secureAggregation.mode)"

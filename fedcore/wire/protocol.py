@@ -179,6 +179,8 @@ class Masking(Message):
     """Fewest organisations in a sum."""
     colluding: int
     """Number of organisations that may side with the coordinator."""
+    per_round: int | None = Field(None, ge=1)
+    """Set if a round asks only so many workers; cells are then drawn (`fedcore.secure_aggregation.cells`)."""
 
 
 class PrivacyPlan(Message):

@@ -77,6 +77,7 @@ class MaskedUpdates:
             max(options.minimum_cohort, welcome.masking.minimum_cohort),
             max(options.colluding, welcome.masking.colluding),
             roster,
+            (welcome.masking.per_round, welcome.seed),
         )
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save)

@@ -160,7 +160,8 @@ def test_three_sites_get_masks_and_keep_them(fresh):
     spec = fresh.job().spec
     assert (spec.security.secure_aggregation.mode, spec.transport.upload) == ("required", "fixed40")
     begun(fresh)
-    assert "workers.replicas is immutable" in fresh.refused("scale", "fj/mnist", "--replicas=5")
+    assert "workers.replicas and workersPerRound are immutable" in fresh.refused("scale", "fj/mnist", "--replicas=5")
+    assert "are immutable" in fresh.refused("patch", "fj/mnist", "--type=merge", "-p", '{"spec": {"quorum": {"workersPerRound": 3}}}')
     assert "would turn masks on or off" in fresh.refused("replace", "-f", "-", given=job())
 
 

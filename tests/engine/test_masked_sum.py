@@ -11,6 +11,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState, HeldSum
 from fedcore.engine.engine import Stage
 from fedcore.engine.reasons import EndReason, Rejection
+from fedcore.engine.seeds import draw_order
 from fedcore.events import UpdateReceived, VersionEvaluated
 from fedcore.wire.protocol import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
 from support.masked_sums import Members, masked
@@ -33,7 +34,7 @@ class Masked:
         }
         self.evaluating = range(replicas)
         """Workers with held-out data. Each has as many samples as its index and one, and its index as a metric."""
-        self.members = Members(replicas)
+        self.members = Members(replicas, per_round=self.spec["quorum"].get("workersPerRound"))
         self.bottle = bottle(**self.spec)
         self.bottle.begin(kinds=KINDS)
         self.sums = {}
@@ -253,6 +254,33 @@ def test_a_cell_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
     leave(job, range(0, 33, 3))
     finish(job, sorted(set(range(66)) - set(range(0, 33, 3))))
     job.assert_opened([index for index in range(66) if index % 3])
+
+
+@pytest.mark.parametrize(("replicas", "asked"), [(12, 4), (50, 34)])
+def test_a_round_asks_the_workers_that_it_would_ask_without_masks(bottle, replicas, asked):
+    job = Masked(bottle, replicas=replicas, quorum={"percent": 100, "workersPerRound": asked})
+    finish(job, range(replicas))
+    job.assert_opened(sorted(list(draw_order(0, 1, replicas))[:asked]))
+
+
+@pytest.mark.parametrize("step", [None, SumStep.SHARE, SumStep.UPLOAD])
+@pytest.mark.parametrize(("lost", "counted"), [(1, slice(1, 4)), (2, slice(4, 8))])
+def test_the_next_cell_replaces_one_that_has_lost_too_many(bottle, step, lost, counted):
+    job, order = Masked(bottle, replicas=12, quorum={"percent": 75, "workersPerRound": 4}), list(draw_order(0, 1, 12))
+    if step is not None:
+        job.work_until(step, range(12))
+    leave(job, order[:lost])
+    finish(job, order[lost:])
+    job.assert_opened(sorted(order[counted]))
+
+
+def test_a_wrong_share_is_replaced_by_that_of_another_member(job):
+    job.work_until(SumStep.AGREE, range(5))
+    for index in range(4):
+        job.work(index)
+    job.answer(0, SumAnswer(shares=dict.fromkeys(range(5), "01" * 32)))
+    finish(job, range(1, 5))
+    job.assert_opened(range(5))
 
 
 def test_a_quorum_of_two_organisations_is_no_sum(bottle):

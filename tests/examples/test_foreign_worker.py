@@ -147,6 +147,13 @@ def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, t
     assert json.loads((masked / "summary.json").read_text())["metrics"]["accuracy"] > 0.5
 
 
+@pytest.mark.long
+def test_a_ruby_worker_draws_the_same_cells(ruby, spawn, tmp_path):
+    more = "  security: {secureAggregation: {mode: required}}\n"
+    run_dir = train_together(ruby, spawn, tmp_path, 4, more, per_round=3)
+    assert ",worker-3," in (run_dir / "updates.csv").read_text()
+
+
 def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):
     run_dir = train_together(ruby, spawn, tmp_path)
     events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]

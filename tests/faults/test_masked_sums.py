@@ -52,6 +52,15 @@ def test_eight_workers(runs):
     assert {row["accepted"] for row in masked.rounds} == {"8"}
 
 
+@pytest.mark.timeout(180)
+def test_rounds_that_ask_some_of_the_workers(runs):
+    more = {"spec.workers.replicas": 5, "spec.quorum.workersPerRound": 3}
+    masked = runs.run(MASKED | more, "--kill", "coordinator@3")
+    assert masked.exit_code == 0, masked.stderr
+    assert {row["accepted"] for row in masked.rounds if row["outcome"] == "full"} == {"3"}
+    assert len({row["worker"] for row in masked.updates}) > 3
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("workers", [4, 8, 40])
 def test_workers_and_coordinator_killed_at_each_step(runs, workers):

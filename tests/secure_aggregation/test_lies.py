@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from fedcore.secure_aggregation.errors import Lie, LieError
@@ -136,6 +138,14 @@ def test_a_member_of_another_cell():
     members = Members(40)
     chosen = members.cohort(indexes=[0, 1, *range(2, 38, 2)]).model_copy(update={"threshold": 11})
     refuses(Lie.OTHER_CELL, members.all[0].share, chosen)
+
+
+def test_another_draw_after_a_restart():
+    members = Members(12, per_round=4)
+    members.offers(context())
+    members.trust = replace(members.trust, draw=(4, 1))
+    members.restart(0)
+    refuses(Lie.OTHER_CELL, members.offers, context(), [0])
 
 
 def test_a_metric_among_too_few_or_among_others_than_before(masking):

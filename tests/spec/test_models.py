@@ -455,7 +455,7 @@ def with_sites(*places, **changes):
 
 def test_three_sites_have_masks_unless_the_job_says_off():
     spec = parse(with_sites("0", "1", "2")).spec
-    assert (spec.grid.width, [cell.threshold for cell in spec.cells]) == (40, [7]), "the five of the organiser may collude as one"
+    assert (spec.grid.width, [cell.threshold for cell in spec.cells(1)]) == (40, [7]), "the five of the organiser may collude as one"
     for places in (["0"], ["0", "1", "2"]):
         spec = parse(with_sites(*places, security={"secureAggregation": {"mode": "off"}})).spec
         assert (spec.masking, spec.grid) == (None, None)
@@ -469,6 +469,7 @@ def test_three_sites_have_masks_unless_the_job_says_off():
         ("012", {"workers.replicas": 40}, "the cell of workers 1, 3, ... has 2"),
         ("012", {"quorum.percent": 75}, "needs 7 of 8 workers"),
         ("012", {"aggregation.algorithm": "concat"}, "cannot be used with masked updates"),
+        ("012", {"quorum.workersPerRound": 6}, "a round may draw only 2"),
         ("012", {"quorum.lateRounds": 1}, "cannot be used with masked updates"),
         ("012", {"transport.upload": "weights"}, "cannot be used with masked updates"),
     ],

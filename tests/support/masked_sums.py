@@ -20,10 +20,10 @@ def context(round_number=1, *, base="ab" * 32, width=40):
 class Members:
     """Workers with keys from a seed. A restarted one knows only what it had made durable."""
 
-    def __init__(self, count, *, seed=0, colluding=1, minimum=3, organisations=None):
+    def __init__(self, count, *, seed=0, colluding=1, minimum=3, organisations=None, per_round=None):
         self.random = Random(seed)
         self.keys = [Ed25519PrivateKey.from_private_bytes(self.random.randbytes(32)) for _ in range(organisations or count)]
-        self.trust = Trust(count, minimum, colluding)
+        self.trust = Trust(count, minimum, colluding, draw=(per_round, 0))
         self.states = [MemberState()] * count
         self.all = [self.start(index) for index in range(count)]
 

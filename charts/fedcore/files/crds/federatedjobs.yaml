@@ -687,8 +687,8 @@ spec:
             x-kubernetes-validations:
             - message: quorum.minWorkers must not be greater than workers.replicas
               rule: self.quorum.minWorkers <= self.workers.replicas
-            - message: with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64, and quorum.workersPerRound unset
-              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''off'' : size(self.workers.sites) == 0) || (!has(self.transport.upload) || self.transport.upload.startsWith(''fixed'')) && !has(self.quorum.workersPerRound)'
+            - message: with secureAggregation, transport.upload must be fixed32, fixed40 or fixed64
+              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''off'' : size(self.workers.sites) == 0) || !has(self.transport.upload) || self.transport.upload.startsWith(''fixed'')'
             - message: this transport.upload has no meaning with simulated clients or this algorithm; use weights
               rule: '!has(self.transport.upload) || self.transport.upload == ''weights'' || (!has(self.simulation) && self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'', ''trimmedmean''] && (!self.transport.upload.startsWith(''fixed'') || self.aggregation.algorithm in [''fedavg'', ''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi'']))'
             - message: 'with fewer than 3 sites, set security.secureAggregation.mode: "off"'
@@ -1165,8 +1165,8 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
         - message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
-        - message: workers.replicas is immutable once a job with masks or simulated clients has started
-          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && (has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''off'' : size(self.spec.workers.sites) == 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+        - message: workers.replicas and workersPerRound are immutable once a job with masks or simulated clients has started
+          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && (has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''off'' : size(self.spec.workers.sites) == 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound'
         - message: these sites would turn masks on or off in a job that has started
           rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
         - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
