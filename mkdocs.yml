@@ -40,6 +40,7 @@ nav:
       - Glossary: glossary.md
       - Simulated clients: simulation.md
       - Several organisations: sites.md
+      - Many devices behind one line: relays.md
       - Privacy: privacy.md
       - Differential privacy: differential-privacy.md
       - Odd workers: odd-workers.md

@@ -433,5 +433,13 @@ def worker(context: typer.Context) -> None:
     worker_app()(context.args, prog_name="fedcore worker")
 
 
+@app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
+def relay(context: typer.Context) -> None:
+    """Take one place in a job for many devices."""
+    from fedcore.cli.process_command import relay_app
+
+    relay_app()(context.args, prog_name="fedcore relay")
+
+
 if __name__ == "__main__":
     main()

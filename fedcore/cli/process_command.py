@@ -1,4 +1,4 @@
-"""``fedcore coordinator`` and ``fedcore worker``, with options generated from `CoordinatorOptions` and `WorkerOptions`."""
+"""``fedcore coordinator``, ``fedcore worker`` and ``fedcore relay``, with options generated from a `ProcessOptions` each."""
 
 from __future__ import annotations
 
@@ -46,6 +46,19 @@ def worker_app() -> typer.Typer:
     return _app(WorkerOptions, start, summary, "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task")
 
 
+def relay_app() -> typer.Typer:
+    """Return the command ``fedcore relay``."""
+    from fedcore.local.relay_options import RelayOptions
+
+    def start(options: RelayOptions) -> int:
+        from fedcore.local.relay import run
+
+        return run(options)
+
+    summary = "Take one place in a job for many devices. They download from the relay, and it uploads the mean of their updates."
+    return _app(RelayOptions, start, summary, "fedcore relay --coordinator http://127.0.0.1:8470 --devices 3 --host 127.0.0.1 --port 8471")
+
+
 def _app(options: type[Options], start: Callable[[Options], int], summary: str, example: str) -> typer.Typer:
     """Create a command that parses its options and passes them to ``start``."""
 
@@ -58,8 +71,9 @@ def _app(options: type[Options], start: Callable[[Options], int], summary: str, 
             raise typer.Exit(_USAGE) from None
         raise typer.Exit(start(parsed))
 
+    fields = sorted(options.model_fields, key=lambda field: not options.model_fields[field].is_required())
     command.__doc__ = summary
-    command.__signature__ = Signature([_parameter(options, field) for field in options.model_fields])  # type: ignore[attr-defined]
+    command.__signature__ = Signature([_parameter(options, field) for field in fields])  # type: ignore[attr-defined]
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="rich")
     settings = {"help_option_names": ["-h", "--help"]}
     app.command(cls=HintingCommand, epilog=f"Example: [bold]{example}[/bold]", context_settings=settings)(command)

@@ -275,13 +275,15 @@ class Aggregator:
         return written
 
     async def adopt(self, source: Upload, state: Mapping[str, Any]) -> WrittenVersion:
-        """Store an upload as version 0.
+        """Store an upload as the version of its round: the initial weights, or what a relay has downloaded.
 
         Raises
         ------
         OSError, InvalidResultError
             As for `close`.
         """
+        if self._merging is not None:
+            await self._merging
         began, waited = time.monotonic(), self._versions.waited_s
         stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state)
         self._release(source)
@@ -291,9 +293,9 @@ class Aggregator:
     def _adopt(self, source: Upload, state: Mapping[str, Any]) -> tuple[StoredVersion, str]:
         file, widened = StoredFile(source.checked, source.file.readinto_at), self._algorithm.widened
         if has_dtype(file.checked.layout, widened):
-            stored = self._versions.create(0, lambda write, _write_state: write_widened(file, widened, write), state)
+            stored = self._versions.create(source.round, lambda write, _write_state: write_widened(file, widened, write), state)
         else:
-            stored = self._versions.adopt(file, source.size_bytes, state)
+            stored = self._versions.adopt(file, source.size_bytes, state, source.round)
         return stored, self._hash(stored.path)
 
     def _hash(self, path: Path) -> str:

@@ -24,30 +24,19 @@ def _check_url(url: str) -> str:
     return url
 
 
-class CoordinatorOptions(ProcessOptions):
-    """Options of a coordinator."""
+class ServerOptions(ProcessOptions):
+    """Options of a process that serves workers."""
 
     VARIABLES: ClassVar[dict[str, str]] = {
-        "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
         "token_key": "FEDCORE_TOKEN_KEY_FILE",
         "tls_cert": "FEDCORE_TLS_CERT_FILE",
         "tls_key": "FEDCORE_TLS_KEY_FILE",
-        "tracker": "FEDCORE_TRACKERS",
     }
-    INTERNAL: ClassVar[frozenset[str]] = frozenset({"attempt", "termination_file", "lifeline_fd", "events_fd"})
 
-    job: Path
-    """Job file (YAML or JSON). Changes take effect while the job runs."""
-    run_dir: Path
-    """Directory for the run's files. An unfinished run in it is resumed."""
     host: str = "0.0.0.0"  # noqa: S104 - a pod serves its workers; the local runner sets 127.0.0.1
     """Address to listen on."""
     port: int = Field(8470, ge=0, le=65535)
     """Port for workers; 0 takes a free one."""
-    metrics_port: int = Field(9464, ge=0, le=65535)
-    """Port for metrics, health, progress and the live page; 0 takes a free one."""
-    metrics_host: str = "127.0.0.1"
-    """Address for that port. It has no TLS, and only the live page needs a token, so protect it with a firewall or network policy."""
     token_key: Path | None = None
     """File with the key for the workers' tokens; fedcore token makes both. Without it any worker may join and take any place."""
     tls_cert: Path | None = None
@@ -56,6 +45,40 @@ class CoordinatorOptions(ProcessOptions):
     """Private key of the certificate (PEM, without a passphrase)."""
     insecure: bool = False
     """Serve other machines without tokens or TLS: whoever reaches the port can take part, or read tokens and weights."""
+
+    @model_validator(mode="after")
+    def _need_both_tls_files(self) -> Self:
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ValueError("--tls-cert and --tls-key must be given together")
+        return self
+
+    @model_validator(mode="after")
+    def _serves_no_strangers(self) -> Self:
+        missing = [flags for file, flags in ((self.token_key, "--token-key"), (self.tls_cert, "--tls-cert with --tls-key")) if file is None]
+        if missing and not self.insecure and not is_loopback(self.host):
+            ways = "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust everyone on the network"
+            raise ValueError(f"other machines can reach --host {self.host}: give {' and '.join(missing)}; or {ways}")
+        return self
+
+
+class CoordinatorOptions(ServerOptions):
+    """Options of a coordinator."""
+
+    VARIABLES: ClassVar[dict[str, str]] = {
+        **ServerOptions.VARIABLES,
+        "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
+        "tracker": "FEDCORE_TRACKERS",
+    }
+    INTERNAL: ClassVar[frozenset[str]] = frozenset({"attempt", "termination_file", "lifeline_fd", "events_fd"})
+
+    job: Path
+    """Job file (YAML or JSON). Changes take effect while the job runs."""
+    run_dir: Path
+    """Directory for the run's files. An unfinished run in it is resumed."""
+    metrics_port: int = Field(9464, ge=0, le=65535)
+    """Port for metrics, health, progress and the live page; 0 takes a free one."""
+    metrics_host: str = "127.0.0.1"
+    """Address for that port. It has no TLS, and only the live page needs a token, so protect it with a firewall or network policy."""
     tracker: Annotated[tuple[str, ...], BeforeValidator(_split_names)] = ()
     """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate several with commas."""
     attempt: int = Field(1, ge=1)
@@ -72,17 +95,3 @@ class CoordinatorOptions(ProcessOptions):
     """Push the final metrics to the Pushgateway at this address, for jobs that Prometheus does not scrape."""
     metrics_monitored: bool = False
     """Wait for a last scrape after the end even if Prometheus has not scraped yet."""
-
-    @model_validator(mode="after")
-    def _need_both_tls_files(self) -> Self:
-        if (self.tls_cert is None) != (self.tls_key is None):
-            raise ValueError("--tls-cert and --tls-key must be given together")
-        return self
-
-    @model_validator(mode="after")
-    def _closed_by_default(self) -> Self:
-        missing = [flags for file, flags in ((self.token_key, "--token-key"), (self.tls_cert, "--tls-cert with --tls-key")) if file is None]
-        if missing and not self.insecure and not is_loopback(self.host):
-            ways = "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust everyone on the network"
-            raise ValueError(f"other machines can reach --host {self.host}: give {' and '.join(missing)}; or {ways}")
-        return self

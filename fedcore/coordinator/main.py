@@ -78,7 +78,7 @@ _CHECK_SECONDS = 1.0
 
 def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
     """Coordinate one job until its end, and return the exit code. ``make_view`` returns the view for browsers, if there shall be one."""
-    _raise_file_limit()
+    raise_file_limit()
     try:
         certificate = read_certificate(options.tls_cert, options.tls_key)
     except StartupError as error:
@@ -103,7 +103,7 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         os.close(lock)
 
 
-def _raise_file_limit() -> None:
+def raise_file_limit() -> None:
     """Raise the limit of open files, which is often 1,024: each worker has up to two connections."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard == resource.RLIM_INFINITY or soft < hard:

@@ -46,8 +46,8 @@ class Runtime:
         A new or restored one.
     versions, event_log, spool
         Parts of the run directory.
-    result_writer : ResultWriter
-        Writes the files at the end.
+    result_writer : ResultWriter or None
+        Writes the files at the end. A relay has none.
     counters : Counters
         Counters for the metrics.
     scrapes : ScrapeTracker
@@ -64,7 +64,7 @@ class Runtime:
         versions: CheckpointStore,
         event_log: EventLog,
         spool: Spool,
-        result_writer: ResultWriter,
+        result_writer: ResultWriter | None,
         counters: Counters,
         scrapes: ScrapeTracker,
         *,
@@ -118,7 +118,7 @@ class Runtime:
             self.aggregator.begin(resumed)
         if self.engine.held is not None:
             self.aggregator.resume_sum(self.engine.held.round.samples)
-        self._run(self.engine.start(self.now()))
+        self.carry_out(self.engine.start(self.now()))
 
     def handle(self, event: msg.Input) -> None:
         """Give the engine an input, and carry out its effects."""
@@ -129,7 +129,7 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - a bug ends the job, because it would happen again after a restart
             self._break(error)
             return
-        self._run(effects)
+        self.carry_out(effects)
 
     async def call(self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext) -> msg.Reply:
         """Give the engine an input that it answers, now or later, and return the answer."""
@@ -176,13 +176,13 @@ class Runtime:
 
     # -- effects ---------------------------------------------------------------------------------------------------------------------------
 
-    def _run(self, effects: list[msg.Effect]) -> None:
+    def carry_out(self, effects: list[msg.Effect]) -> None:
         """Carry out effects in order. If one fails, the job ends, but the remaining answers are still sent."""
         for effect in effects:
             if self._broken and not isinstance(effect, msg.Answer):
                 continue
             try:
-                self._carry_out(effect)
+                self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
                 self._break(error)
         try:
@@ -190,7 +190,7 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._break(error)
 
-    def _carry_out(self, effect: msg.Effect) -> None:
+    def _apply(self, effect: msg.Effect) -> None:
         match effect:
             case msg.Answer(ticket, reply):
                 call = self._calls.pop(ticket, None)
@@ -217,9 +217,13 @@ class Runtime:
             case msg.WriteVersion(version, checkpoint, masked):
                 self._background(self._write(self.aggregator.close(version, self._with_run(checkpoint), self.event_log.sync, masked)))
             case msg.JobEnd():
-                self._result_writer.write(effect)
+                self._write_result(effect)
             case msg.Shutdown():
                 self._finish()
+
+    def _write_result(self, end: msg.JobEnd) -> None:
+        if self._result_writer is not None:
+            self._result_writer.write(end)
 
     def _background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -310,7 +314,7 @@ class Runtime:
             if not self._end_recorded:
                 self.engine.end = end
                 self._record(RunFinished(phase=end.phase, reason=str(end.reason), message=message, exit_code=end.exit_code))
-                self._result_writer.write(end)
+                self._write_result(end)
         except Exception as another:  # noqa: BLE001 - the process ends anyway
             log_failure("internal_error", another)
         finally:

@@ -1449,6 +1449,10 @@ class Engine:
                 self._out.append(self._evaluated(self.version, self._final_evaluations))
             self._order_last_tasks(Stage.FINISHING, now)
             return
+        self._record_unfinished(now)
+        self._finish(*self._success, now)
+
+    def _record_unfinished(self, now: float) -> None:
         for index in self._awaited if self._can_finish else ():
             worker = self.members.at(index)
             if worker is None or not worker.live:
@@ -1457,7 +1461,6 @@ class Engine:
                 self._unfinished[index] = f"no answer within {now - (self._armed_at or now):.0f} s"
         for index, reason in sorted(self._unfinished.items()):
             self._record(FinishFailed(worker=self.members.names[index], attempt=self.members.attempts[index], reason=reason))
-        self._finish(*self._success, now)
 
     def _evaluated(self, version: int, evaluations: dict[int, tuple[int, dict[str, float]]]) -> VersionEvaluated:
         samples, self.metrics = weighted_mean(evaluations)

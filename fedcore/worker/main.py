@@ -13,12 +13,13 @@ from fedcore.worker.signals import SignalHandler
 
 if TYPE_CHECKING:
     from fedcore.worker.config import WorkerOptions
+    from fedcore.worker.worker import Devices
 
 
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
 
 
-def run(options: WorkerOptions) -> int:
+def run(options: WorkerOptions, devices: Devices | None = None) -> int:
     """Run one worker to its end and return the exit code. Call it once, from the main thread of the process."""
     signals = SignalHandler(options.drain_seconds)
     signals.install(options.lifeline_fd)
@@ -39,7 +40,7 @@ def run(options: WorkerOptions) -> int:
             return _end(options, ExitStatus(ExitReason.INVALID, message))
     ready = ReadinessFile(options.ready_file, options.ready_grace_seconds)
     ready.remove()
-    worker = WorkerLoop(options, signals, ready, observer)
+    worker = WorkerLoop(options, signals, ready, observer, devices)
 
     def give_up() -> None:
         worker.leave()

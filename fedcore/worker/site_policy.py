@@ -309,6 +309,11 @@ class PolicyGuard:
 
     # -- what leaves the site --------------------------------------------------------------------------------------------------------------
 
+    @property
+    def min_samples(self) -> int:
+        """Fewest samples behind an update."""
+        return 1 if self._rule is None else self._rule.data.min_samples
+
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Return the abilities with which the worker registers, with rounded numbers of samples.
 
@@ -317,9 +322,8 @@ class PolicyGuard:
         WorkerExitError
             There are too few samples to take part.
         """
-        least = 1 if self._rule is None else self._rule.data.min_samples
-        if abilities.samples < least:
-            self._refuse([f"{abilities.samples} samples, at least {least} are needed to take part"])
+        if abilities.samples < self.min_samples:
+            self._refuse([f"{abilities.samples} samples, at least {self.min_samples} are needed to take part"])
         return replace(abilities, samples=self.rounded(abilities.samples), eval_samples=self.rounded(abilities.eval_samples))
 
     def release(self, report: UpdateReport, body: memoryview | None = None, **where: int) -> UpdateReport:

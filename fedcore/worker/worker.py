@@ -7,7 +7,7 @@ import math
 import random
 import time
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from fedcore.aggregation import Rejected
 from fedcore.aggregation.compression import Packer
@@ -23,13 +23,19 @@ from fedcore.worker.masked_updates import MaskedUpdates, demand_masks
 from fedcore.worker.observer import Observer
 from fedcore.worker.session import Abilities, Session
 from fedcore.worker.simulation import ClientRunner
-from fedcore.worker.site_policy import PolicyGuard
+from fedcore.worker.site_policy import REFUSED, PolicyGuard
 from fedcore.worker.state_dir import open_state_dir
 from fedcore.worker.task_runner import TaskRunner, import_entrypoint
 from fedcore.worker.versions import Versions
 from fedcore.worker.weights import WeightsFile
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+    from threading import Event
+
+    from fedcore.tasks.task import Context, Task
+    from fedcore.wire.protocol import Welcome
     from fedcore.worker.config import WorkerOptions
     from fedcore.worker.heartbeat import Activity
     from fedcore.worker.readiness import ReadinessFile
@@ -41,6 +47,36 @@ _SIGNAL_SECONDS = 1.0
 """Longest time after a signal until ``stopping`` is set: another thread does that."""
 _LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID}
 """Reasons that the coordinator does not know. If it is told, it need not wait for three missed heartbeats."""
+
+
+class Runner(Protocol):
+    """Carries out orders: with the user's task (`TaskRunner`), with simulated clients, or with the devices behind a relay."""
+
+    @property
+    def abilities(self) -> Abilities:
+        """What the worker registers with."""
+
+    def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
+        """Create the initial weights."""
+
+    def train(self, order: TaskOrder, file: WeightsFile, activity: Activity) -> UpdateReport:
+        """Train from the weights in ``file``, and write the update to it."""
+
+    def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+        """Measure the weights in ``file``."""
+
+    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+        """Use the final weights in ``file``."""
+
+
+class Devices(Runner, Protocol):
+    """The runner of a relay."""
+
+    def start(self, welcome: Welcome, state_dir: Path, stopping: Event) -> None:
+        """Serve the devices, and return when enough of them are ready."""
+
+    def close(self, status: ExitStatus) -> None:
+        """Stop serving them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +117,20 @@ class WorkerLoop:
         Exists while the worker is registered.
     observer : Observer, optional
         Counts what the worker does.
+    devices : Devices, optional
+        Those who train, if the worker is a relay.
     """
 
-    def __init__(self, options: WorkerOptions, signals: SignalHandler, ready: ReadinessFile, observer: Observer | None = None) -> None:
+    def __init__(
+        self,
+        options: WorkerOptions,
+        signals: SignalHandler,
+        ready: ReadinessFile,
+        observer: Observer | None = None,
+        devices: Devices | None = None,
+    ) -> None:
+        self._devices = devices
+        self._announced = Abilities()
         self._options = options
         self._stopping = signals.stopping
         self._observer = observer or Observer()
@@ -118,6 +165,8 @@ class WorkerLoop:
         self._stopping.set()
         self._client.close()
         self._heartbeat.close()
+        if self._devices is not None:
+            self._devices.close(status)
         return status
 
     def leave(self) -> None:
@@ -135,7 +184,10 @@ class WorkerLoop:
             try:
                 self._policy.check_run(self._session.welcome)
                 self._policy.check_order(order)
-                self._carry_out(order, runner)
+                if order.kind is TaskKind.TRAIN and runner.abilities != self._announced:
+                    self._announce(runner)  # a relay has other devices by now; the task comes again
+                else:
+                    self._carry_out(order, runner)
             except SessionLostError:
                 # Ask for the next task with the lost session: a worker that was scaled away is then told to stop.
                 continue
@@ -145,14 +197,14 @@ class WorkerLoop:
                 raise WorkerExitError(ExitStatus(ExitReason.CRASHED, str(error))) from error
         raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
 
-    def _register(self) -> TaskRunner | ClientRunner:
+    def _register(self) -> Runner:
         """Register and create the task. Mistakes in the options are found before anything is sent."""
         try:
             self._client.load_certificates()
         except CaFileError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
         policy = self._policy = PolicyGuard(self._options)
-        create_task = import_entrypoint(self._options)
+        trainer = self._devices or import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
         welcome = self._session.register(Abilities())
         policy.check_job(welcome)
@@ -166,22 +218,34 @@ class WorkerLoop:
         if self._clip_norm is not None and (welcome.total or welcome.any_length or welcome.client_sums is not None):
             message = "this worker clips its updates, which cannot be done in a job with sum, concat or simulated clients"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        if self._devices is not None and (welcome.total or welcome.client_sums is not None or welcome.privacy is not None):
+            message = "a relay cannot take part in a job with sum, concat, simulated clients or differential privacy"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         with self._heartbeat.activity(None):
-            runner: TaskRunner | ClientRunner
-            if welcome.client_sums is None:
-                state_dir = open_state_dir(options, self._stopping)
-                runner = TaskRunner(create_task, welcome, options, state_dir, policy.rounded)
-                self._masked = None if welcome.masking is None else MaskedUpdates(options, welcome, state_dir)
-            else:
-                runner = ClientRunner(create_task, welcome, welcome.client_sums, options)
-        abilities = policy.limit_abilities(runner.abilities)
+            runner = self._make_runner(trainer, welcome, options)
+        self._announce(runner)
+        return runner
+
+    def _make_runner(self, trainer: Callable[[Context], Task] | Devices, welcome: Welcome, options: WorkerOptions) -> Runner:
+        if callable(trainer) and welcome.client_sums is not None:
+            return ClientRunner(trainer, welcome, welcome.client_sums, options)
+        state_dir = open_state_dir(options, self._stopping)
+        self._masked = None if welcome.masking is None else MaskedUpdates(options, welcome, state_dir)
+        if callable(trainer):
+            return TaskRunner(trainer, welcome, options, state_dir, self._policy.rounded)
+        trainer.start(welcome, state_dir, self._stopping)
+        return trainer
+
+    def _announce(self, runner: Runner) -> None:
+        """Register with what the runner can do."""
+        self._announced = runner.abilities
+        abilities = self._policy.limit_abilities(self._announced)
         if self._masked is not None:
             abilities = replace(abilities, tasks=abilities.tasks | {TaskKind.SUM})
         welcome = self._session.register(abilities)
-        log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=runner.abilities.samples)
-        return runner
+        log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=self._announced.samples)
 
-    def _carry_out(self, order: TaskOrder, runner: TaskRunner | ClientRunner) -> None:
+    def _carry_out(self, order: TaskOrder, runner: Runner) -> None:
         match order.kind:
             case TaskKind.WAIT:
                 return
@@ -194,7 +258,7 @@ class WorkerLoop:
             case TaskKind.SUM:
                 self._add_up(order)
 
-    def _use_model(self, order: TaskOrder, runner: TaskRunner | ClientRunner) -> None:
+    def _use_model(self, order: TaskOrder, runner: Runner) -> None:
         """Evaluate a version, or finish with it."""
         assert order.base is not None, "the task names a version"
         session = self._session.id
@@ -209,7 +273,7 @@ class WorkerLoop:
         if not activity.superseded.is_set() and (order.kind is TaskKind.EVALUATE or self._session.id == session):
             self._session.submit(order.round, self._release(report, version=order.round))
 
-    def _evaluate(self, order: TaskOrder, runner: TaskRunner | ClientRunner, file: WeightsFile) -> UpdateReport:
+    def _evaluate(self, order: TaskOrder, runner: Runner, file: WeightsFile) -> UpdateReport:
         if self._masked is None:
             return runner.evaluate(order, file)
         offer = self._masked.offer(order.round + 1, hashlib.sha256(file.body).hexdigest())  # first: the task may change the file
@@ -221,7 +285,7 @@ class WorkerLoop:
             return self._policy.release(report, body, **where)
         return self._masked.withhold_metrics(self._policy.release(report, body, **where, metrics_masked=True))
 
-    def _update(self, order: TaskOrder, runner: TaskRunner | ClientRunner) -> None:
+    def _update(self, order: TaskOrder, runner: Runner) -> None:
         """Make the update and deliver it. If the coordinator asks again for the last one, deliver it again without training."""
         session = self._session.id
         base_id = order.base.id if order.base is not None else ""
@@ -237,7 +301,7 @@ class WorkerLoop:
             update = update.reporting(SumAnswer(offer=self._masked.offer(order.round, update.base_sha256)))
         self._deliver(update)
 
-    def _make_update(self, order: TaskOrder, runner: TaskRunner | ClientRunner, base_id: str) -> _Update | None:
+    def _make_update(self, order: TaskOrder, runner: Runner, base_id: str) -> _Update | None:
         """Create the initial weights, or train; return None if the result is not needed any more, or the round was declined."""
         buffer = self._take_buffer()
         report: UpdateReport | None
@@ -253,6 +317,8 @@ class WorkerLoop:
                 if grid is not None or self._packer is not None or self._clip_norm is not None:
                     base = bytes(file.body)  # the task trains in place
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
+                if report is not None and self._devices is not None and 0 < report.samples < self._policy.min_samples:
+                    report = UpdateReport(base=base_id, declined=REFUSED)
                 if report is not None and report.declined:
                     self._session.submit(order.round, self._release(report, declined_round=order.round))
                     return None
@@ -287,7 +353,7 @@ class WorkerLoop:
         update, self._last_update = self._last_update, None
         return None if update is None else update.file.take_buffer()
 
-    def _train(self, order: TaskOrder, runner: TaskRunner | ClientRunner, file: WeightsFile, activity: Activity) -> UpdateReport | None:
+    def _train(self, order: TaskOrder, runner: Runner, file: WeightsFile, activity: Activity) -> UpdateReport | None:
         """Train; return None if a signal has ended the task with SystemExit, as it does with Lightning's trainer."""
         try:
             return runner.train(order, file, activity)

@@ -46,6 +46,7 @@ REHEARSED = {
     "ruby": "the worker in Ruby takes part in a real job in tests/examples/test_foreign_worker.py",
     "fedcore coordinator": "waits for workers; both meet in tests/worker/test_tls.py and tests/examples/test_foreign_worker.py",
     "fedcore worker": "as its coordinator",
+    "fedcore relay": "as a worker; tests/faults/test_relay.py runs it",
     "fedcore site run": "as a worker; tests/faults/test_sites.py runs all of `fedcore site`",
     "fedcore site jobs": "needs a site that runs",
     "fedcore site approve": "as fedcore site jobs",

@@ -13,7 +13,7 @@ from typer.main import get_command
 from fedcore.cli.fedjob.main import app as fedjob
 from fedcore.cli.init import init
 from fedcore.cli.main import app as fedcore
-from fedcore.cli.process_command import coordinator_app, worker_app
+from fedcore.cli.process_command import coordinator_app, relay_app, worker_app
 from fedcore.spec.loading import parse_job
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page, pages
@@ -26,7 +26,11 @@ PAGES = [page for page in pages() if page.path not in INNARDS]
 COMMANDS = [page for page in PAGES if any(block.language in {*SHELL, "python"} for block in page.blocks)]
 LANGUAGES = {*SHELL, CONSOLE, "python", "yaml", "json", "promql", "text", "csv"}
 APPS = {("fedcore",): get_command(fedcore), ("kubectl", "fedjob"): get_command(fedjob), ("kubectl-fedjob",): get_command(fedjob)}
-APPS["fedcore",].commands |= {"coordinator": get_command(coordinator_app()), "worker": get_command(worker_app())}
+APPS["fedcore",].commands |= {
+    "coordinator": get_command(coordinator_app()),
+    "worker": get_command(worker_app()),
+    "relay": get_command(relay_app()),
+}
 
 
 def check_arguments(words):

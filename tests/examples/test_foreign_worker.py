@@ -105,11 +105,13 @@ def own_images(path):
     return path
 
 
-def train_together(ruby, spawn, tmp_path, replicas=2, more=""):
+def train_together(ruby, spawn, tmp_path, replicas=2, more="", per_round=1000):
     """Run the job with Ruby as worker 1, and return its run directory."""
     tmp_path.mkdir(exist_ok=True)
     job, key, run_dir = tmp_path / "job.yaml", tmp_path / "token.key", tmp_path / "run"
-    job.write_text(JOB.replace("replicas: 2", f"replicas: {replicas}") + more)
+    job.write_text(
+        JOB.replace("replicas: 2", f"replicas: {replicas}").replace("quorum: {", f"quorum: {{workersPerRound: {per_round}, ") + more
+    )
     tokens = [tmp_path / f"worker-{index}.token" for index in range(replicas)]
     for index, token in enumerate(tokens):
         token.write_text(
@@ -151,7 +153,9 @@ def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, t
 def test_a_ruby_worker_draws_the_same_cells(ruby, spawn, tmp_path):
     more = "  security: {secureAggregation: {mode: required}}\n"
     run_dir = train_together(ruby, spawn, tmp_path, 4, more, per_round=3)
-    assert ",worker-3," in (run_dir / "updates.csv").read_text()
+    updates = (run_dir / "updates.csv").read_text().splitlines()[1:]
+    assert len(updates) == 6
+    assert any(",worker-1," in row for row in updates)
 
 
 def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):

@@ -246,19 +246,21 @@ class ModelCache:
     """Keeps the newest version in memory. Call `reader` in the event loop's thread, and the function that it returns in any."""
 
     def __init__(self) -> None:
-        self._version = -1
+        self._version = (-1, 0)
+        """Its number, and the time of its file: a relay may write the same number again."""
         self._memory = bytearray()
         self._loaded: list[bool] = []
         """Whether each piece has been read from disk."""
 
-    def reader(self, version: int, file: int, size: int) -> ReadPiece | None:
+    def reader(self, number: int, file: int, size: int) -> ReadPiece | None:
         """Return a function that reads pieces of this version, whose open file has ``size`` bytes.
 
         Return None if it cannot be cached: it is too large, or older than the cached one, or the cached one is still being sent.
         """
-        if size > MAX_CACHED_BYTES or version < self._version or (version > self._version and not self._free_room(size)):
+        version = number, os.fstat(file).st_mtime_ns
+        if size > MAX_CACHED_BYTES or number < self._version[0] or (version != self._version and not self._free_room(size)):
             return None
-        if version > self._version:
+        if version != self._version:
             self._version, self._loaded = version, [False] * -(-size // LONG_PIECE_BYTES)
         # While this view exists, `_free_room` does not reuse the memory for the next version.
         whole, loaded = memoryview(self._memory), self._loaded

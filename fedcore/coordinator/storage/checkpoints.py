@@ -178,8 +178,8 @@ class CheckpointStore:
         self._prune(version)
         return StoredVersion(version, path, full["base"], weights.size_bytes, checked, full, optimizer)
 
-    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
-        """Copy a checked file as version 0, byte for byte."""
+    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any], version: int = 0) -> StoredVersion:
+        """Copy a checked file as a version, byte for byte."""
 
         def copy(write: Write, _write_optimizer: Write) -> Checked:
             buffer = memoryview(bytearray(PIECE_BYTES))
@@ -192,7 +192,7 @@ class CheckpointStore:
                 offset += count
             return source.checked
 
-        return self.create(0, copy, state)
+        return self.create(version, copy, state)
 
     def _load(self, number: int) -> StoredVersion | None:
         path = self.path(number)
