@@ -13,6 +13,10 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
+_SPARE_STATES: list[np.random.RandomState] = []
+"""Generators that are not in use. Seeding one is much faster than creating it, which counts with thousands of simulated clients."""
+
+
 class Batches:
     """Iterates over the batches of one training; each one is an array with the indices of its samples.
 
@@ -49,9 +53,14 @@ class Batches:
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
         """Yield the indices of each batch's samples."""
-        state = np.random.RandomState(self._seed)
+        try:
+            state = _SPARE_STATES.pop()
+        except IndexError:
+            state = np.random.RandomState()
+        state.seed(self._seed)
         left = self._total
         while left > 0:
             order = state.permutation(self._samples).astype(np.int64)
             yield from np.split(order, self._starts[1:])[:left]
             left -= len(self._starts)
+        _SPARE_STATES.append(state)

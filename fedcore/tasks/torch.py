@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cache, partial
 from itertools import chain, islice
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -220,7 +220,8 @@ class TorchTask:
                 factor = self._schedule(work.round - 1 + (done - 1) / len(batches))
                 for group, rate in zip(optimizer.param_groups, rates, strict=True):
                     group["lr"] = rate * factor
-            _add_proximal_gradient(trainable, base, self._mu)
+            if base:
+                _add_proximal_gradient(trainable, base, self._mu)
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
             optimizer.step()
@@ -315,25 +316,26 @@ class TorchTask:
         not be there twice.
         """
         module = self._own_module()
+        tensors = _tensors(module)
         if self._share != "all":
-            tensors, shared = _tensors(module), self._shared(module)
+            shared = self._shared(module)
             given = {id(tensors[name]) for name in weights if name in tensors}
             missing, other = {name for name in shared if id(tensors[name]) not in given}, weights.keys() - set(shared)
             if missing or other:
                 raise ValueError(
                     f"share={self._share!r} does not fit the given weights; missing: {_some(missing)}; not shared: {_some(other)}"
                 )
-        tensors = _tensors(module)
         bound = [(tensors[name], array) for name, array in weights.items() if isinstance(tensors.get(name), nn.Parameter)]
         bound = [(tensor, array) for tensor, array in bound if tensor.device.type == "cpu" and tensor.shape == array.shape]
         for tensor, array in bound:
             tensor.data = torch.from_numpy(array if array.flags.carray else array.copy()).to(tensor.dtype)
         try:
-            to_state(module, weights, partial=self._share != "all")  # also calls the module's own hooks, and names what does not fit
+            if not len(bound) == len(tensors) == len(weights) or _customises_loading(module):
+                to_state(module, weights, partial=self._share != "all")  # also names what does not fit
             yield module
         finally:
             for tensor, _ in bound:
-                tensor.data = torch.zeros((), dtype=tensor.dtype).expand(tensor.shape)
+                tensor.data = _placeholder(tensor.dtype, tensor.shape)
 
     def _shared(self, module: nn.Module) -> list[str]:
         """Return the names of the tensors that are sent."""
@@ -380,6 +382,21 @@ class TorchTask:
 
 _MODULES: dict[Any, nn.Module] = {}
 """Modules by function and device, for processes with many simulated clients: creating one takes as long as a small batch."""
+
+
+@cache
+def _placeholder(dtype: torch.dtype, shape: torch.Size) -> Tensor:
+    """Return a tensor of this shape that takes no memory."""
+    return torch.zeros((), dtype=dtype).expand(shape)
+
+
+def _customises_loading(module: nn.Module) -> bool:
+    """Say whether ``load_state_dict`` may do more than copy. If not, it is left out: it takes as long as a tenth of a small batch."""
+    return any(
+        any(getattr(type(part), name, None) is not getattr(nn.Module, name, False) for name in ("load_state_dict", "_load_from_state_dict"))
+        or any(getattr(part, f"_load_state_dict_{when}_hooks", True) for when in ("pre", "post"))
+        for part in module.modules()
+    )
 
 
 def _identify(module: Callable[[], nn.Module]) -> object | None:

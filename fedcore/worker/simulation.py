@@ -6,6 +6,7 @@ that the coordinator makes otherwise. So the new version has the same bytes as i
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 from collections import OrderedDict
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from fedcore.worker.weights import WeightsFile
 
 
+_MEMORY = Path("/proc/self/statm")
 _KEPT_BYTES = 256 * 2**20
 """By how much the process may grow with the tasks of clients, which are kept in case these are asked again."""
 
@@ -70,6 +72,7 @@ class ClientRunner:
         """By client, the one that was used last at the end."""
         self._most_bytes = _resident_bytes() + _KEPT_BYTES
         self.abilities = self._runner(welcome.index).abilities
+        gc.freeze()  # or the many short-lived tasks make the collector search all of a framework again and again
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights."""
@@ -214,4 +217,4 @@ def _parse(clients: str) -> list[int]:
 
 def _resident_bytes() -> int:
     """Return the memory that this process uses."""
-    return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return int(_MEMORY.read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -444,3 +444,17 @@ def test_weights_of_classes_follow_the_device():
     for loss in (nn.CrossEntropyLoss(weight=weights), partial(functional.cross_entropy, weight=weights)):
         moved = make(loss=loss)._loss
         assert moved(CLASSES, torch.tensor([0, 2, 1, 0])) == functional.cross_entropy(CLASSES, torch.tensor([0, 2, 1, 0]))
+
+
+def test_a_module_that_follows_the_loading_of_its_weights_is_told():
+    loaded = []
+
+    def module():
+        inner = nn.Linear(1, 1)
+        inner.register_load_state_dict_post_hook(lambda part, _keys: loaded.append(part.bias.item()))
+        return nn.Sequential(inner)
+
+    data = torch.ones(2, 1), torch.ones(2, 1)
+    task = TorchTask(module=module, optimizer=torch.optim.Adam, loss=nn.MSELoss(), train_data=data, eval_data=data)
+    task.evaluate({"0.weight": np.float32([[1]]), "0.bias": np.float32([7])})
+    assert loaded == [7]
