@@ -51,10 +51,10 @@ class MaskedSum
   def hide(boxes)
     others.each { |one| open_box(one, boxes) }
     keys = others.map { |one| [common("pair", one, "mask #{@digest}"), one["index"] <=> @index] }
-    size, format = @grid["width"] == 32 ? [4, "L<*"] : [8, "Q<*"]
+    size = @grid["width"] / 8
     hidden = [[derive(raw(@secrets["own"]), "mask #{@digest}"), 1], *keys].reduce(@words) do |words, (key, sign)|
-      mask = cipher("aes-256-ctr", :encrypt, key).update("\0" * size * words.size).unpack(format)
-      words.zip(mask).map { |word, noise| word + sign * noise }
+      mask = cipher("aes-256-ctr", :encrypt, key).update("\0" * size * words.size)
+      words.each_with_index.map { |word, place| word + sign * mask.byteslice(place * size, size).ljust(8, "\0").unpack1("Q<") }
     end
     [@digest, hidden]
   end

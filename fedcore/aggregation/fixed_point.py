@@ -17,6 +17,7 @@ import numpy as np
 from fedcore.aggregation.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
 from fedcore.aggregation.errors import InvalidResultError, NoUpdatesError
 from fedcore.aggregation.exact_mean import ExactMean, MeanPiece, Workspace
+from fedcore.aggregation.kernels import kernels
 from fedcore.aggregation.roles import Role
 from fedcore.aggregation.update_validator import Checked, Rejected, read_exactly
 from fedcore.engine.reasons import Rejection
@@ -83,7 +84,9 @@ def count_bytes(layout: Layout, width: int) -> int:
 def pack(words: Words, width: int) -> NDArray[Any]:
     """Return the words as they are sent."""
     packed = np.empty(words.size, _PACKED[width])
-    if width == 40:
+    if width == 40 and kernels is not None:
+        kernels.pack_words(np.ascontiguousarray(words, np.uint64), packed)
+    elif width == 40:
         packed["low"], packed["high"] = words, words >> np.uint64(32)
     else:
         packed[:] = words
@@ -96,6 +99,15 @@ def unpack(body: memoryview, width: int) -> Words:
         return np.frombuffer(body, _PACKED[width]).astype(np.uint64)
     # Eight bytes at every fifth: three of them are of the next word, and land in the bits that mean nothing.
     return np.ndarray(body.nbytes // 5, "<u8", b"".join((body, bytes(3))), strides=(5,)).astype(np.uint64)
+
+
+def add_packed(words: Words, body: memoryview, width: int, *, subtract: bool = False) -> None:
+    """Add the first packed words of ``body`` to ``words`` in place, or subtract them."""
+    packed = np.frombuffer(body, _PACKED[width], words.size)
+    if width == 40 and kernels is not None and words.dtype == np.uint64 and words.flags.carray:
+        kernels.add_words(words, packed, subtract=subtract)
+    else:
+        (np.subtract if subtract else np.add)(words, unpack(body[: packed.nbytes], width) if width == 40 else packed, out=words)
 
 
 def signed(words: Words, width: int) -> NDArray[np.int64]:
@@ -147,6 +159,11 @@ class Encoder:
         return packed.data
 
     def _terms(self, tensor: Tensor, dtype: Dtype, old: Raw, new: Raw) -> Words | Rejected:
+        factor = math.ldexp(self._samples, -self._grid.exponent)
+        if kernels is not None and dtype.code == "F32" and self._grid.max_norm is None:
+            terms = kernels.terms(old, new, factor, self._grid.max_change)
+            if terms is not None:
+                return terms
         is_float = dtype.kind is DtypeKind.FLOAT
         change = dtype.subtract(new, old)
         largest = float(np.maximum(change.max(), -change.min()))
@@ -161,7 +178,7 @@ class Encoder:
             return (integers * self._samples).view(np.uint64)
         if self._grid.max_norm is not None and self._layout.role(tensor.name) is Role.TRAINED:
             self._squares += float(change @ change)
-        change *= math.ldexp(self._samples, -self._grid.exponent)
+        change *= factor
         return np.rint(change, out=change).astype(np.int64).view(np.uint64)
 
 
@@ -237,7 +254,7 @@ class FixedMean:
             for update in updates:
                 piece = memory[: (last - first) * size]
                 read_exactly(update.readinto_at, first * size, piece)
-                self.sums[first:last] += unpack(piece, self._grid.width)
+                add_packed(self.sums[first:last], piece, self._grid.width)
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
         """Add the last updates and yield the mean, tensor by tensor in the order of the base version, rounded to each tensor's dtype.

@@ -169,3 +169,55 @@ WIDEST void fedcore_exponents_f32(const char *restrict bits, int64_t count, int6
         *high = (int16_t)-smaller(-*high, highest == 255 ? -NONE : 126 - (highest ? highest : 1));
     }
 }
+
+/* Words on a grid (fixed_point.py). Packed ones have 5 bytes each; the 3 further bytes of the others mean nothing. */
+static INLINE void add_word40(uint64_t *words, const char *packed, int64_t i, int64_t subtract)
+{
+    uint32_t low;
+    memcpy(&low, packed + 5 * i, sizeof low);
+    uint64_t word = low | (uint64_t)(unsigned char)packed[5 * i + 4] << 32;
+    words[i] += subtract ? -word : word;
+}
+
+/* Add packed words to words, or subtract them. */
+WIDEST void fedcore_add_words40(uint64_t *restrict words, const char *restrict packed, int64_t count, int64_t subtract)
+{
+    int64_t i = 0;
+#if defined(__clang__) || __GNUC__ >= 12
+    /* Four at a time. With 6 bytes before and after them, two lie in each half of a vector, within which bytes are cheap to move. */
+    typedef char Bytes __attribute__((vector_size(32), aligned(1), may_alias));
+    typedef uint64_t Four __attribute__((vector_size(32), aligned(1), may_alias));
+    for (; i < smaller(count, 4); i++)
+        add_word40(words, packed, i, subtract);
+    for (; i + 6 <= count; i += 4) {
+        Bytes near = *(const Bytes *)(packed + 5 * i - 6);
+        Four four = (Four)__builtin_shufflevector(near, near, 6, 7, 8, 9, 10, 0, 0, 0, 11, 12, 13, 14, 15, 0, 0, 0,
+                                                  16, 17, 18, 19, 20, 16, 16, 16, 21, 22, 23, 24, 25, 16, 16, 16);
+        *(Four *)(words + i) += subtract ? -four : four;
+    }
+#endif
+    for (; i < count; i++)
+        add_word40(words, packed, i, subtract);
+}
+
+/* Each word but the last is written whole, and the next one over its end. */
+void fedcore_pack_words40(const uint64_t *restrict words, char *restrict packed, int64_t count)
+{
+    for (int64_t i = 0; i < count - 1; i++)
+        memcpy(packed + 5 * i, words + i, sizeof *words);
+    if (count > 0)
+        memcpy(packed + 5 * (count - 1), words + count - 1, 5);
+}
+
+/* Set words to (after - before) * factor, rounded half to even; most * factor must be below 2**51. Return whether all changes are finite
+ * and at most `most`; if not, the words mean nothing. */
+WIDEST int64_t fedcore_terms_f32(uint64_t *restrict words, const char *before, const char *after, int64_t count, double factor, double most)
+{
+    int64_t fitting = 0;
+    for (int64_t i = 0; i < count; i++) {
+        double change = (double)value_at(after, i) - (double)value_at(before, i);
+        fitting += __builtin_fabs(change) <= most;
+        words[i] = integer_of(change * factor);
+    }
+    return fitting == count;
+}

@@ -41,6 +41,12 @@ class Kernels:
         self._exponents.argtypes = [_ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS]
         self._add.restype = _COUNT
         self._mean.restype = self._exponents.restype = None
+        self._add_words, self._pack, self._terms = library.fedcore_add_words40, library.fedcore_pack_words40, library.fedcore_terms_f32
+        self._add_words.argtypes = [_ADDRESS, _ADDRESS, _COUNT, _COUNT]
+        self._pack.argtypes = [_ADDRESS, _ADDRESS, _COUNT]
+        self._terms.argtypes = [*[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE]
+        self._terms.restype = _COUNT
+        self._add_words.restype = self._pack.restype = None
 
     def add(self, sums: Array, units: Array, loads: Array, values: Array, exponents: Array, samples: int) -> Array:
         """Add ``samples * values`` to the sums of an `ExactSum`, and return the indices of the blocks that do not fit into 64 bits."""
@@ -57,6 +63,19 @@ class Kernels:
         """Update the `Exponents` of blocks with more values, of which the first block gets ``first``."""
         low, high = exponents
         self._exponents(_address(bits), bits.size, first, _address(low), _address(high))
+
+    def add_words(self, words: Array, packed: Array, *, subtract: bool) -> None:
+        """Add packed words of 40 bits to as many of 64, or subtract them."""
+        self._add_words(_address(words), _address(packed), words.size, subtract)
+
+    def pack_words(self, words: Array, packed: Array) -> None:
+        """Write the lowest 40 bits of each word to ``packed``."""
+        self._pack(_address(words), _address(packed), words.size)
+
+    def terms(self, old: Array, new: Array, factor: float, most: float) -> Array | None:
+        """Return ``(new - old) * factor`` as words; None unless all changes are within ``most``, and that times the factor below 2**51."""
+        words = np.empty(old.size, np.uint64)
+        return words if most * factor < 2**51 and self._terms(*map(_address, (words, old, new)), words.size, factor, most) else None
 
 
 def load(folder: Path) -> Kernels | None:

@@ -1,6 +1,6 @@
 """Masks: streams of words that look random to all who do not have their key.
 
-A mask is the output of AES-256 in counter mode, from counter 0, as little-endian integers: of 32 bits on a grid of 32 bits, else of 64.
+A mask is the output of AES-256 in counter mode, from counter 0, as little-endian integers of the grid's width, without gaps.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from fedcore.aggregation.fixed_point import pack, unpack
+from fedcore.aggregation.fixed_point import add_packed, pack
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,25 +38,24 @@ class Masks:
 
     def __init__(self, width: int, added: Iterable[bytes], subtracted: Iterable[bytes] = ()) -> None:
         self._width = width
-        self._dtype = np.dtype("<u4" if width == 32 else "<u8")
-        self._streams = [(_stream(key), np.add) for key in added] + [(_stream(key), np.subtract) for key in subtracted]
-        size = _PIECE_WORDS * self._dtype.itemsize
-        self._zeros, self._memory = memoryview(bytes(size)), bytearray(size + _BLOCK_BYTES)
+        self._streams = [(_stream(key), False) for key in added] + [(_stream(key), True) for key in subtracted]
+        size = _PIECE_WORDS * width // 8
+        self._zeros, self._memory = memoryview(bytes(size)), memoryview(bytearray(size + _BLOCK_BYTES))
 
     def apply(self, words: Words) -> None:
         """Add all masks to the next words, in place."""
         for start in range(0, words.size, _PIECE_WORDS):
             piece = words[start : start + _PIECE_WORDS]
-            mask = np.frombuffer(self._memory, self._dtype, piece.size)
-            for stream, operation in self._streams:
-                stream.update_into(self._zeros[: mask.nbytes], self._memory)
-                operation(piece, mask, out=piece)
+            for stream, subtract in self._streams:
+                stream.update_into(self._zeros[: piece.size * self._width // 8], self._memory)
+                add_packed(piece, self._memory, self._width, subtract=subtract)
 
     def hide(self, body: memoryview) -> memoryview:
         """Return a masked copy of an upload."""
         hidden, size = np.empty(body.nbytes, np.uint8).data, _PIECE_WORDS * self._width // 8
         for start in range(0, body.nbytes, size):
-            words = unpack(body[start : start + size], self._width)
+            words = np.zeros(min(size, body.nbytes - start) * 8 // self._width, np.uint32 if self._width == 32 else np.uint64)
+            add_packed(words, body[start:], self._width)
             self.apply(words)
             hidden[start : start + size] = pack(words, self._width).view(np.uint8).data
         return hidden

@@ -12,9 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from fedcore.aggregation import dtypes, exact_mean, exact_sum
+from fedcore.aggregation import dtypes, exact_mean, exact_sum, fixed_point
 from fedcore.aggregation.dtypes import DTYPES
 from fedcore.aggregation.kernels import LIBRARY, kernels, load
+from fedcore.aggregation.safetensors_header import Layout, Tensor
 
 required = os.environ.get("CI") and shutil.which("cc")
 compiled = pytest.mark.skipif(kernels is None and not required, reason="the package was installed without a C compiler")
@@ -23,7 +24,7 @@ compiled = pytest.mark.skipif(kernels is None and not required, reason="the pack
 @contextmanager
 def without_kernels():
     with pytest.MonkeyPatch.context() as patch:
-        for module in (dtypes, exact_mean, exact_sum):
+        for module in (dtypes, exact_mean, exact_sum, fixed_point):
             patch.setattr(module, "kernels", None)
         yield
 
@@ -73,3 +74,33 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
     written = version()
     with without_kernels():
         assert version() == written
+
+
+@given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans())
+def test_packed_words_add_up_as_integers(pair, subtract):
+    def add():
+        words = pair[0].copy()
+        fixed_point.add_packed(words, fixed_point.pack(pair[1], 40).view(np.uint8).data, 40, subtract=subtract)
+        return (words % 2**40).tolist()
+
+    expected = [(one - other if subtract else one + other) % 2**40 for one, other in pair.T.tolist()]
+    assert add() == expected
+    with without_kernels():
+        assert add() == expected
+
+
+@compiled
+@given(
+    st.sampled_from([st.floats(-9, 9, width=32), st.floats(width=32, allow_nan=False)]).flatmap(
+        lambda one: arrays("<f4", (2, 37), elements=one)
+    ),
+    st.sampled_from([32, 40, 64]),
+    st.integers(1, 1000),
+)
+def test_same_words_for_an_update(pair, width, samples):
+    layout = Layout((), 0, 0).replaced([Tensor("w", "F32", (37,), 0, 0)])
+    encoder = fixed_point.Encoder(fixed_point.declare_grid(width, 16.0, 1000), layout, samples)
+    files = [memoryview(layout.encode() + values.tobytes()) for values in pair]
+    with without_kernels():
+        expected = encoder.encode(*files)
+    assert encoder.encode(*files) == expected
