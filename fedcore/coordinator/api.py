@@ -211,13 +211,16 @@ class Api:
     def _inline_weights(self, session: str, version: int) -> bytes:
         self._require(session)
         path = self._runtime.versions.path(version)
+        gone = RpcFaultError(FaultCode.BAD_REQUEST, f"version {version} does not exist any more")
+        if not self._runtime.engine.serves(version):
+            raise gone
         try:
             size = path.stat().st_size
             if size > INLINE_LIMIT_BYTES:
                 raise RpcFaultError(FaultCode.TOO_LARGE, f"version {version} has {size} bytes; download it from /v1/weights/{version}")
             body = path.read_bytes()
         except FileNotFoundError:
-            raise RpcFaultError(FaultCode.BAD_REQUEST, f"version {version} does not exist any more") from None
+            raise gone from None
         self.sent(size)
         return body
 
@@ -225,7 +228,7 @@ class Api:
         """Return the file of a version, or of the step to it."""
         self.heard(session)
         path = self._runtime.versions.step_path(version) if step else self._runtime.versions.path(version)
-        if not path.is_file():
+        if not (self._runtime.engine.serves(version) and path.is_file()):
             return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} does not exist any more"))
         return ModelFile(path, f"step{version}" if step else f"v{version}")
 

@@ -267,6 +267,10 @@ class Engine:
         """Number of the open round, or of the last one; 0 before the first."""
         return self.round.number if self.round is not None else self.version or 0
 
+    def serves(self, version: int) -> bool:
+        """Say whether workers may download this version, if it still exists."""
+        return self.version is not None and version <= self.version
+
     # -- inputs in, effects out ------------------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[msg.Effect]:

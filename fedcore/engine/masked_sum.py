@@ -240,6 +240,6 @@ class MaskedSum:
             case SumStep.UPLOAD:
                 return SumProgress.WAITS if self.are_enough({*self.uploaded, *expected}, required) else SumProgress.NEEDS_NEW_KEYS
             case _ if self._can_open(self.shares):
-                return SumProgress.WAITS if len(self.opened) < len(self.parts) and expected and in_time else SumProgress.IS_OPEN
+                return SumProgress.WAITS if len(self.opened) < len(self.parts) and self.missing and in_time else SumProgress.IS_OPEN
             case _:
                 return SumProgress.WAITS if self._can_open(self.members - set(self.unable)) else SumProgress.CANNOT_BE_OPENED

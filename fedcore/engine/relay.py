@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine import messages as msg
 from fedcore.engine.engine import Engine, Stage
+from fedcore.engine.membership import MISSED_HEARTBEATS, heartbeat_seconds
 from fedcore.engine.round import weighted_mean
 from fedcore.engine.seeds import task_seed
-from fedcore.wire.protocol import MAX_METRICS, TaskKind, TaskOrder, UpdateReport
+from fedcore.wire.protocol import TaskKind, TaskOrder, UpdateReport
 
 if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
@@ -26,6 +27,21 @@ class RelayEngine(Engine):
     """Passes one task at a time on to the devices."""
 
     _order = TaskOrder(kind=TaskKind.WAIT)
+
+    def start(self, now: float) -> list[msg.Effect]:
+        """Begin to wait for devices. Each start may be a restart, after which they need a moment to come back."""
+        self._rejoin_until = now + MISSED_HEARTBEATS * heartbeat_seconds(self.spec.workers.replicas)
+        return super().start(now)
+
+    def serves(self, version: int) -> bool:
+        """Say whether this is the version of the task. From the mean, one of two devices could compute the update of the other."""
+        return self._order.base is not None and version == self._order.base.version
+
+    @property
+    def lacks_devices(self) -> bool:
+        """Whether the open round is out of time, and too few devices are live to end it."""
+        overdue = self.stage is Stage.OPEN and self.round is not None and self.round.deadlines_missed > 0
+        return overdue and self.members.live_count < self.required
 
     def follow(self, order: TaskOrder, base: msg.VersionWritten | None, now: float) -> list[msg.Effect]:
         """Begin a task, whose version is on disk. ``now``: monotonic seconds."""
@@ -50,6 +66,7 @@ class RelayEngine(Engine):
             self._open(now)
         else:
             self._order_last_tasks(Stage.MEASURING if order.kind is TaskKind.EVALUATE else Stage.FINISHING, now)
+            self._awaited = set(range(spec.workers.replicas))
         return self._flush(now)
 
     def give_up(self, now: float) -> list[msg.Effect]:
@@ -67,8 +84,13 @@ class RelayEngine(Engine):
         if kind is TaskKind.FINISH:
             return UpdateReport(base=base, declined="failed on devices; see the relay's log" if self._unfinished else "")
         closed = self._closed
-        held_out, metrics = weighted_mean(self._final_evaluations if closed is None else closed.evaluations)
-        report = UpdateReport(base=base, eval_samples=held_out, metrics=dict(list(metrics.items())[:MAX_METRICS]))
+        if kind is TaskKind.TRAIN and closed is None:
+            return UpdateReport(base=base, declined="too few of its devices are live")
+        evaluations = self._final_evaluations if closed is None else closed.evaluations
+        held_out, means = weighted_mean(evaluations)
+        # A metric of a few devices would pass for one of all these samples.
+        metrics = {name: mean for name, mean in means.items() if all(name in own for _, own in evaluations.values())}
+        report = UpdateReport(base=base, eval_samples=held_out, metrics=metrics)
         return report if closed is None else report.model_copy(update={"samples": closed.samples, "train_loss": closed.train_loss})
 
     def _rest(self, now: float) -> None:
@@ -91,5 +113,6 @@ class RelayEngine(Engine):
 
     def _end_last_tasks(self, now: float) -> None:
         if self.stage is Stage.FINISHING:
+            self._awaited &= self.members.names.keys()
             self._record_unfinished(now)
         self._rest(now)

@@ -37,9 +37,8 @@ from fedcore.report.run_directory import SPOOL, VERSIONS
 from fedcore.spec import Spec
 from fedcore.wire.protocol import MAX_SAMPLES, TaskKind
 from fedcore.worker import main as worker
-from fedcore.worker.errors import WeightsFormatError, WorkerExitError
+from fedcore.worker.errors import ModelGoneError, WeightsFormatError, WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
-from fedcore.worker.heartbeat import Activity
 from fedcore.worker.session import Abilities
 from fedcore.worker.weights import WeightsFile
 
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.local.relay_options import RelayOptions
     from fedcore.wire.protocol import TaskOrder, UpdateReport, Welcome
+    from fedcore.worker.heartbeat import Activity, HeartbeatThread
 
 
 T = TypeVar("T")
@@ -81,9 +81,9 @@ class DeviceRunner:
         except StartupError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
 
-    def start(self, welcome: Welcome, state_dir: Path, stopping: threading.Event) -> None:
+    def start(self, welcome: Welcome, state_dir: Path, heartbeat: HeartbeatThread) -> None:
         """Serve the devices, and return when enough of them are ready."""
-        self._stopping = stopping
+        self._heartbeat = heartbeat
         self._call(self._start(welcome, state_dir / "devices"))
 
     @property
@@ -94,12 +94,14 @@ class DeviceRunner:
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Let one device create the initial weights."""
         report = self._call(self._carry_out(order, None))
+        if self._heartbeat.current.superseded.is_set():
+            raise ModelGoneError
         return WeightsFile(self._read_version(0)), report
 
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity) -> UpdateReport:
         """Let the devices train from the weights in ``file``, and write the mean of their updates to it."""
-        report = self._call(self._carry_out(order, file, activity))
-        if not activity.superseded.is_set():
+        report = self._call(self._carry_out(order, file))
+        if not (activity.superseded.is_set() or report.declined):
             file.overwrite(WeightsFile(self._read_version(order.round)).tensors())
         return report
 
@@ -135,7 +137,7 @@ class DeviceRunner:
         self._renew_certificate(server)
         log_event("listening", url=server.url, devices=options.devices, required=self._engine.required)
         self._runtime.start(None, None)
-        await self._await_rest(Activity(None))
+        await self._await_rest()
 
     def _renew_certificate(self, server: HttpServer) -> None:
         if self._certificate is not None:
@@ -155,12 +157,12 @@ class DeviceRunner:
         )
         return self._abilities
 
-    async def _carry_out(self, order: TaskOrder, file: WeightsFile | None, activity: Activity | None = None) -> UpdateReport:
+    async def _carry_out(self, order: TaskOrder, file: WeightsFile | None) -> UpdateReport:
         began = time.monotonic()
         base = None if file is None else await self._store(file, order.round - (order.kind is TaskKind.TRAIN))
-        await self._await_rest(Activity(None))
+        await self._await_rest()
         self._runtime.carry_out(self._engine.follow(order, base, self._loop.time()))
-        await self._await_rest(activity or Activity(None))
+        await self._await_rest()
         report = self._engine.report
         samples = min(report.samples, self._abilities.samples)  # a device may have come since the relay has registered
         return report.model_copy(update={"samples": samples, "seconds": time.monotonic() - began})
@@ -176,18 +178,16 @@ class DeviceRunner:
         written = await self._runtime.aggregator.adopt(Upload("base", "", version, copy, checked, size, 0.0), {})
         return msg.VersionWritten(version, written.stored.base, size)
 
-    async def _await_rest(self, activity: Activity) -> None:
+    async def _await_rest(self) -> None:
         """Wait until the engine has no task. The events that break one off are of other threads, so this looks at them in turn."""
-        engine = self._engine
+        engine, activity = self._engine, self._heartbeat.current
         while engine.end is None and engine.stage is not Stage.BETWEEN:
-            if self._stopping.is_set():
-                raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))
-            if activity.superseded.is_set():
+            if activity.superseded.is_set() and engine.stage is Stage.STARTING:
+                raise WorkerExitError(ExitStatus(ExitReason.LEFT, "stopped, replaced or cut off before its devices were ready"))
+            if activity.superseded.is_set() or engine.lacks_devices:
                 self._runtime.carry_out(engine.give_up(self._loop.time()))
-            elif engine.stage is Stage.INIT and engine.quorum.lost_seconds(self._loop.time()) > engine.spec.quorum.round_timeout_seconds:
-                raise WorkerExitError(ExitStatus(ExitReason.CRASHED, "no device has created the initial weights"))
             elif engine.round is not None:
-                activity.done = engine.round.done
+                activity.done = round(engine.round.done, 1)
             await asyncio.sleep(_LOOK_SECONDS)
         if engine.end is not None:  # the message may quote a device, so it stays in this log
             raise WorkerExitError(
@@ -207,7 +207,7 @@ class DeviceRunner:
 
 
 def _make_spec(options: RelayOptions, welcome: Welcome) -> Spec:
-    """Return the job of the devices. A round without their quorum ends when the job's coordinator says so."""
+    """Return the job of the devices. The job's coordinator decides when the lack of a quorum ends it."""
     spec = {
         "task": {"entrypoint": "of_the:devices", "parameters": welcome.parameters},
         "rounds": 1,

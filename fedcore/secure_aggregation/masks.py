@@ -5,7 +5,7 @@ A mask is the output of AES-256 in counter mode, from counter 0, as little-endia
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -54,7 +54,7 @@ class Masks:
         """Return a masked copy of an upload."""
         hidden, size = np.empty(body.nbytes, np.uint8).data, _PIECE_WORDS * self._width // 8
         for start in range(0, body.nbytes, size):
-            words = np.zeros(min(size, body.nbytes - start) * 8 // self._width, np.uint32 if self._width == 32 else np.uint64)
+            words: Any = np.zeros(min(size, body.nbytes - start) * 8 // self._width, "u4" if self._width == 32 else "u8")
             add_packed(words, body[start:], self._width)
             self.apply(words)
             hidden[start : start + size] = pack(words, self._width).view(np.uint8).data

@@ -807,6 +807,9 @@ class Spec(Model):
         if masking is None:
             return self
         count, enough, cells = asked(self.quorum, replicas), required(self.quorum, replicas), self.cells(1)
+        if count < replicas < 2 * count:
+            text = f"with masks, {count} other workers have to be there to replace a sample; use at most {replicas // 2}, or remove it"
+            raise broken(("quorum.workersPerRound", text + _OR_OFF))
         if count < replicas:  # the worst draw has the places of the largest organisations
             names = [name for name, places in Counter(self.workers.organisations).most_common() for _ in range(places)]
             cells = make_cells((range(len(cell)) for cell in split_cells(count)), names, masking.colluding, masking.minimum_cohort)

@@ -67,6 +67,12 @@ class HeartbeatThread:
                 self._activity = None
             activity.ended.set()
 
+    @property
+    def current(self) -> Activity:
+        """The activity of the block that the worker is in."""
+        assert self._activity is not None
+        return self._activity
+
     def stop_work(self) -> None:
         """Mark the current activity and all later ones as superseded, because the worker is stopping."""
         with self._changed:

@@ -134,7 +134,7 @@ class MaskedUpdates:
         """Log if this sum and the one before differ by so few members that their difference tells of them."""
         before, self._counted = self._counted, set(order.counted)
         if before and 0 < len(differing := before ^ self._counted) < self._colluding + 2:
-            hint = "two sums that differ by few workers tell of them; quorum.percent: 100 or spec.privacy prevents that"
+            hint = "two sums that differ by few workers tell of them; spec.privacy, or a quorum of all workers, prevents that"
             log_event("cohort_changed", round=order.cohort.context.round, workers=",".join(map(str, sorted(differing))), hint=hint)
 
     def _save(self, state: MemberState) -> None:

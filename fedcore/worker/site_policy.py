@@ -285,9 +285,9 @@ class PolicyGuard:
         self._run = welcome.run_id
         self.record("registered", run=welcome.run_id, parameters=welcome.parameters)
 
-    def check_run(self, welcome: Welcome) -> None:
+    def check_run(self, welcome: Welcome, *, relay: bool = False) -> None:
         """End the worker if another run has begun at the same address: what was allowed holds for the one before."""
-        if self._policy is not None and welcome.run_id != self._run:
+        if (self._policy is not None or relay) and welcome.run_id != self._run:  # devices may have policies, and know the old run
             raise WorkerExitError(ExitStatus(ExitReason.LEFT, "the coordinator has begun another run"))
 
     def check_order(self, order: TaskOrder) -> None:

@@ -32,7 +32,6 @@ from fedcore.worker.weights import WeightsFile
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
-    from threading import Event
 
     from fedcore.tasks.task import Context, Task
     from fedcore.wire.protocol import Welcome
@@ -72,7 +71,7 @@ class Runner(Protocol):
 class Devices(Runner, Protocol):
     """The runner of a relay."""
 
-    def start(self, welcome: Welcome, state_dir: Path, stopping: Event) -> None:
+    def start(self, welcome: Welcome, state_dir: Path, heartbeat: HeartbeatThread) -> None:
         """Serve the devices, and return when enough of them are ready."""
 
     def close(self, status: ExitStatus) -> None:
@@ -182,7 +181,7 @@ class WorkerLoop:
                 self._session.renew(error.session)
                 continue
             try:
-                self._policy.check_run(self._session.welcome)
+                self._policy.check_run(self._session.welcome, relay=self._devices is not None)
                 self._policy.check_order(order)
                 if order.kind is TaskKind.TRAIN and runner.abilities != self._announced:
                     self._announce(runner)  # a relay has other devices by now; the task comes again
@@ -233,7 +232,7 @@ class WorkerLoop:
         self._masked = None if welcome.masking is None else MaskedUpdates(options, welcome, state_dir)
         if callable(trainer):
             return TaskRunner(trainer, welcome, options, state_dir, self._policy.rounded)
-        trainer.start(welcome, state_dir, self._stopping)
+        trainer.start(welcome, state_dir, self._heartbeat)
         return trainer
 
     def _announce(self, runner: Runner) -> None:
@@ -319,7 +318,7 @@ class WorkerLoop:
                 report = None if activity.superseded.is_set() else self._train(order, runner, file, activity)
                 if report is not None and self._devices is not None and 0 < report.samples < self._policy.min_samples:
                     report = UpdateReport(base=base_id, declined=REFUSED)
-                if report is not None and report.declined:
+                if report is not None and report.declined and not activity.superseded.is_set():
                     self._session.submit(order.round, self._release(report, declined_round=order.round))
                     return None
                 if report is not None and not activity.superseded.is_set():

@@ -256,7 +256,7 @@ def test_a_cell_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
     job.assert_opened([index for index in range(66) if index % 3])
 
 
-@pytest.mark.parametrize(("replicas", "asked"), [(12, 4), (50, 34)])
+@pytest.mark.parametrize(("replicas", "asked"), [(12, 4), (70, 34)])
 def test_a_round_asks_the_workers_that_it_would_ask_without_masks(bottle, replicas, asked):
     job = Masked(bottle, replicas=replicas, quorum={"percent": 100, "workersPerRound": asked})
     finish(job, range(replicas))

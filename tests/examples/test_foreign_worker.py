@@ -152,7 +152,7 @@ def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, t
 @pytest.mark.long
 def test_a_ruby_worker_draws_the_same_cells(ruby, spawn, tmp_path):
     more = "  security: {secureAggregation: {mode: required}}\n"
-    run_dir = train_together(ruby, spawn, tmp_path, 4, more, per_round=3)
+    run_dir = train_together(ruby, spawn, tmp_path, 6, more, per_round=3)
     updates = (run_dir / "updates.csv").read_text().splitlines()[1:]
     assert len(updates) == 6
     assert any(",worker-1," in row for row in updates)

@@ -54,10 +54,10 @@ def test_eight_workers(runs):
 
 @pytest.mark.timeout(180)
 def test_rounds_that_ask_some_of_the_workers(runs):
-    more = {"spec.workers.replicas": 5, "spec.quorum.workersPerRound": 3}
+    more = {"spec.workers.replicas": 6, "spec.quorum.workersPerRound": 3}
     masked = runs.run(MASKED | more, "--kill", "coordinator@3")
     assert masked.exit_code == 0, masked.stderr
-    assert {row["accepted"] for row in masked.rounds if row["outcome"] == "full"} == {"3"}
+    masked.assert_nothing_counted_twice()
     assert len({row["worker"] for row in masked.updates}) > 3
 
 

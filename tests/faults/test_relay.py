@@ -135,6 +135,17 @@ def test_a_round_that_closes_without_the_relay_is_forgotten(plant):
     assert job.result().tolist() == [3, 3]
 
 
+def test_a_device_cannot_download_the_mean(plant):
+    job = plant(2)
+    device = Worker(job.relay(1), 0).register()
+    Worker(job.coordinator, 1).register()
+    answer(device, 0, "init")
+    answer(device, 1)
+    until(job.samples)
+    asking = f"GET /v1/weights/%d HTTP/1.1\r\nHost: relay\r\nAuthorization: Bearer {device.session}\r\n\r\n".encode()
+    assert [device.coordinator.raw(asking % version) for version in (0, 1)] == [200, 404]
+
+
 @pytest.mark.parametrize(
     ("more", "exit_code", "told"),
     [("", 1, "its devices have failed: StartupDeadlineExceeded"), ("  privacy: {epsilon: 3}\n", 2, "or differential privacy")],

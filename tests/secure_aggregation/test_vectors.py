@@ -27,7 +27,7 @@ def test_upload_follows_from_the_vectors_alone():
 
     def mask(key):
         stream = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor().update(bytes(8 * 5))
-        return [int.from_bytes(stream[start : start + 8], "little") for start in range(0, 40, 8)]
+        return [int.from_bytes(stream[start : start + 5], "little") for start in range(0, 25, 5)]
 
     root, purpose = bytes.fromhex(vectors["roots"][1]), f"mask {vectors['cohort']}"
     pair = X25519PrivateKey.from_private_bytes(hkdf(root, "pair"))

@@ -1,0 +1,50 @@
+"""What a relay makes of the answers of its devices, and of their silence."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedcore.engine import messages as msg
+from fedcore.engine.engine import Stage
+from fedcore.engine.relay import RelayEngine
+from fedcore.spec import Spec
+from fedcore.wire.protocol import Base, Hello, TaskKind, TaskOrder, UpdateReport, WorkOrder
+
+
+def register(engine, index, now):
+    hello = Hello(protocol="1", name=f"d{index}", index=index, instance="i", samples=10, eval_samples=10, tasks=set(TaskKind))
+    engine.handle(msg.RegisterWorker(0, hello, str(index)), now)
+
+
+def follow(engine, kind, round_number):
+    base, work = Base(id="b", version=4, href="", bytes=1), WorkOrder(epochs=1, deadline_seconds=100)
+    engine.follow(TaskOrder(kind=kind, round=round_number, base=base, work=work), msg.VersionWritten(4, "b", 1), 3)
+
+
+@pytest.fixture
+def engine():
+    """Return a relay at second 3, which has begun with one of its two devices."""
+    spec = {"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 2}, "quorum": {"percent": 50}}
+    engine = RelayEngine(Spec.model_validate(spec), "run", 0)
+    engine.start(0)
+    register(engine, 0, 0)
+    engine.handle(msg.Tick(), 3)
+    return engine
+
+
+def test_a_round_without_devices_is_declined_before_the_deadline_of_the_job(engine):
+    follow(engine, TaskKind.TRAIN, 5)
+    for now, lacks in ((82, False), (83, True)):
+        engine.handle(msg.Tick(), now)
+        assert engine.lacks_devices is lacks
+    assert msg.ForgetUpdates() in engine.give_up(83)
+    assert engine.report.declined == "too few of its devices are live"
+    assert engine.next_deadline() > 100
+
+
+def test_a_device_that_returns_after_a_restart_counts_with_the_metrics_that_all_have(engine):
+    follow(engine, TaskKind.EVALUATE, 4)
+    engine.handle(msg.SubmitUpdate("0", 0, 4, UpdateReport(base="b", eval_samples=9, metrics={"loss": 1})), 4)
+    register(engine, 1, 8)
+    engine.handle(msg.SubmitUpdate("1", 0, 4, UpdateReport(base="b", eval_samples=1, metrics={"loss": 11, "rare": 5})), 9)
+    assert (engine.stage, engine.report.eval_samples, engine.report.metrics) == (Stage.BETWEEN, 10, {"loss": 2})
