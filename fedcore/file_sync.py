@@ -1,4 +1,4 @@
-"""Make the names in a directory durable."""
+"""Make files, and their names in a directory, durable."""
 
 from __future__ import annotations
 
@@ -16,3 +16,14 @@ def sync_directory(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def write_atomically(path: Path, content: str | bytes | memoryview, mode: int = 0o644) -> None:
+    """Replace a file atomically, so that readers see either the old or the new content."""
+    part = path.with_name(f".{path.name}.part")
+    descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(content.encode() if isinstance(content, str) else content)
+        file.flush()
+        os.fsync(file.fileno())
+    part.replace(path)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.cli.report import find_run
 from fedcore.cli.terminal import align
-from fedcore.report.run_directory import write_atomically
+from fedcore.file_sync import write_atomically
 from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw
 
 if TYPE_CHECKING:

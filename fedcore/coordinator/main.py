@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import json
 import os
 import resource
@@ -37,6 +38,7 @@ from fedcore.engine.engine import Engine
 from fedcore.engine.reasons import EndReason
 from fedcore.events import CoordinatorResumed, Listening, RunStarted, SpecChanged, VersionEvaluated
 from fedcore.file_fingerprint import fingerprint, hash_file
+from fedcore.file_sync import write_atomically
 from fedcore.log import log_event, log_failure
 from fedcore.options import is_loopback
 from fedcore.report.run_directory import (
@@ -49,7 +51,6 @@ from fedcore.report.run_directory import (
     check_same_run,
     lock_run_dir,
     name_process,
-    write_atomically,
 )
 from fedcore.report.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
 from fedcore.spec.loading import InvalidJobError, dump_job
@@ -79,6 +80,7 @@ _CHECK_SECONDS = 1.0
 def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
     """Coordinate one job until its end, and return the exit code. ``make_view`` returns the view for browsers, if there shall be one."""
     raise_file_limit()
+    gc.freeze()  # what was imported stays, and need not be searched for garbage, nor at the exit
     try:
         certificate = read_certificate(options.tls_cert, options.tls_key)
     except StartupError as error:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from fedcore.file_sync import write_atomically
 from fedcore.local.ports import LOOPBACK
-from fedcore.report.run_directory import write_atomically
 from fedcore.tokens import make_token, new_key, read_key
 
 if TYPE_CHECKING:

@@ -23,12 +23,13 @@ from fedcore.engine.reasons import Phase
 from fedcore.engine.restart_policy import Cause, Record, RestartPolicy, after_end
 from fedcore.file_fingerprint import fingerprint, hash_file
 from fedcore.file_lock import lock_file
+from fedcore.file_sync import write_atomically
 from fedcore.local.processes import child_environment, start_process
 from fedcore.local.signals import SignalWaiter
 from fedcore.local.supervisor import worker_cause
 from fedcore.log import log_event
 from fedcore.offers import Offer, SiteReport, read_offers
-from fedcore.report.run_directory import MODEL, STATE, write_atomically, write_json
+from fedcore.report.run_directory import MODEL, STATE, write_json
 from fedcore.tasks.entrypoint import code_sha256
 from fedcore.wire.errors import RpcFaultError
 from fedcore.wire.protocol import HUB_PATH

@@ -23,6 +23,7 @@ from fedcore.cli.report import current_summary, find_run
 from fedcore.cli.terminal import align
 from fedcore.cli.validate import find_job_file
 from fedcore.engine.reasons import Phase
+from fedcore.file_sync import write_atomically
 from fedcore.local.processes import COMMAND
 from fedcore.notebook.errors import RunError
 from fedcore.notebook.task_module import MODULE, task_module
@@ -35,7 +36,6 @@ from fedcore.report.run_directory import (
     find_process,
     open_run_directory,
     read_events,
-    write_atomically,
 )
 from fedcore.report.tables import Tables
 from fedcore.spec import API_VERSION, KIND

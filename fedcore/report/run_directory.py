@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.engine.reasons import Phase
 from fedcore.events import RunFinished, WorkerRegistered, format_time, parse_event
 from fedcore.file_lock import lock_file
+from fedcore.file_sync import write_atomically
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
 from fedcore.spec.models import DEFINING_PARTS
@@ -129,17 +130,6 @@ def is_finished(run_dir: Path) -> bool:
     except (FileNotFoundError, ValueError):
         return False
     return summary.get("phase") in {Phase.SUCCEEDED, Phase.FAILED}
-
-
-def write_atomically(path: Path, content: str | bytes | memoryview, mode: int = 0o644) -> None:
-    """Replace a file atomically, so that readers see either the old or the new content."""
-    part = path.with_name(f".{path.name}.part")
-    descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content.encode() if isinstance(content, str) else content)
-        file.flush()
-        os.fsync(file.fileno())
-    part.replace(path)
 
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:

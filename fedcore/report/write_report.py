@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from fedcore.file_sync import write_atomically
 from fedcore.report.history import RunHistoryBuilder
 from fedcore.report.run_directory import (
     COORDINATOR_LOCK,
@@ -23,7 +24,6 @@ from fedcore.report.run_directory import (
     lock_run_dir,
     read_events,
     rebuild_tables,
-    write_atomically,
     write_json,
 )
 from fedcore.report.summary import summarise

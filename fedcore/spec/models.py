@@ -25,6 +25,7 @@ from fedcore.engine.quorum import asked, required
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 from fedcore.secure_aggregation.cells import Cell, make_cells, split_cells
 from fedcore.spec.indexes import parse_indexes
+from fedcore.strict_model import Model
 from fedcore.wire.protocol import MAX_EPSILON, Masking, PrivacyPlan
 
 if TYPE_CHECKING:
@@ -40,20 +41,6 @@ KIND = "FederatedJob"
 
 _WEEK = 604_800
 _YEAR = 31_536_000
-
-
-class Model(BaseModel):
-    """Base of the models: frozen, no unknown fields, no type conversions, camelCase in files and in the API."""
-
-    model_config = ConfigDict(
-        frozen=True,
-        extra="forbid",
-        strict=True,
-        alias_generator=to_camel,
-        populate_by_name=True,
-        use_attribute_docstrings=True,
-        allow_inf_nan=False,
-    )
 
 
 def broken(*problems: tuple[str, str]) -> PydanticCustomError:

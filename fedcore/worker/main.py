@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ def run(options: WorkerOptions, devices: Devices | None = None) -> int:
         os.environ.setdefault(variable, "1")
     from fedcore.worker.worker import WorkerLoop
 
+    gc.freeze()  # what was imported stays, and need not be searched for garbage, nor at the exit
     observer = Observer()
     if options.metrics_port is not None:
         from fedcore.worker.metrics import WorkerMetrics

@@ -8,15 +8,13 @@ from typing import TYPE_CHECKING
 
 import yaml
 
-from fedcore.file_sync import sync_directory
+from fedcore.file_sync import sync_directory, write_atomically
 from fedcore.log import log_event
-from fedcore.report.run_directory import write_atomically
 from fedcore.secure_aggregation.cohort import SumContext
 from fedcore.secure_aggregation.errors import LieError
 from fedcore.secure_aggregation.member import Member, MemberState, Trust
 from fedcore.secure_aggregation.metrics import LARGEST_VALUE, METRIC, TRAIN_LOSS
 from fedcore.sites import create_site_key, read_public, read_site_key
-from fedcore.spec import parse_indexes
 from fedcore.wire.protocol import MAX_METRICS, SumAnswer, SumStep
 from fedcore.worker.errors import WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
@@ -160,6 +158,8 @@ def _naming_lies() -> Iterator[None]:
 
 def _read_roster(path: Path) -> dict[int, str]:
     """Read the public keys of the organisations: a YAML mapping from indexes, such as 0-3,7, to keys."""
+    from fedcore.spec import parse_indexes  # the models of a job take long to import, and few workers have a roster
+
     entries = yaml.safe_load(path.read_text(encoding="utf-8"))
     if not isinstance(entries, dict):
         raise ValueError(f"--roster: {path} is not a mapping from indexes to public keys")  # noqa: TRY004 - the file is wrong, not a type

@@ -17,7 +17,7 @@ import yaml
 from pydantic import AfterValidator, Field, ValidationError
 
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
-from fedcore.spec.models import Model
+from fedcore.strict_model import Model
 from fedcore.tasks.entrypoint import code_sha256
 from fedcore.wire.protocol import PrivacyPlan  # noqa: TC001 - pydantic reads the annotations
 from fedcore.worker.config import check_public, check_url

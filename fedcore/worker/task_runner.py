@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from fedcore.file_sync import write_atomically
 from fedcore.log import log_event, log_failure
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import EntrypointError, InvalidParameterError, NotPrivateError, describe_error
@@ -155,8 +156,6 @@ class TaskRunner:
         try:
             with self._user_code("finish"):
                 if self._model_file is not None:
-                    from fedcore.report.run_directory import write_atomically
-
                     write_atomically(self._model_file, file.body, mode=0o600)
                 if hasattr(self._task, "finish"):
                     self._task.finish(file.tensors())

@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.quorum import required
 from fedcore.spec import API_VERSION, KIND, FederatedJob, format_indexes, local_tls, models, parse_indexes
-from fedcore.spec.models import Model
+from fedcore.strict_model import Model
 
 
 def job(changes=None, *, name="mnist", **spec):
