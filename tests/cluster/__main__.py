@@ -65,7 +65,7 @@ def _build() -> int:
             return 0
         prepare_cluster()
         for name in TEST_IMAGES:
-            if not is_archived(name):
+            if name != "worker" and not is_archived(name):  # that with PyTorch is built by the long tests that need it
                 _build_image(name)
     except Unavailable as reason:
         print(f"no test cluster: {reason}", file=sys.stderr)

@@ -1,6 +1,7 @@
 """A node: containerd, kubelet, kube-proxy, and kube-router for network policies, on a machine of its own."""
 
 import json
+import os
 import textwrap
 import urllib.request
 from pathlib import Path
@@ -13,6 +14,9 @@ from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
 from tests.cluster.slots import Slot, control_groups
 
 POLICIES_HEALTH_PORT = 20244
+
+_MEMORY_FOR_IMAGES = 12 * 2**30
+"""Free memory with which three nodes can have all images in it but that of PyTorch, which only long tests need."""
 
 VOLUMES = 2
 """Local volumes that each node offers; test jobs need one at a time, and one to replace it."""
@@ -110,8 +114,14 @@ def import_image(machine: Machine, archive: Path) -> None:
     machine.run("ctr", "--namespace=k8s.io", "images", "import", archive, seconds=600)
 
 
+def _available_bytes() -> int:
+    return 1024 * int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0])
+
+
 def _start_containerd(machine: Machine, number: int, addresses: Addresses) -> None:
     home = machine.home
+    if os.environ.get("FEDCORE_NODE_IMAGES") == "memory" and _available_bytes() > _MEMORY_FOR_IMAGES:
+        machine.run("mount", "--types=tmpfs", "tmpfs", "/var/lib/containerd")  # on a disk, unpacking and removing them takes minutes
     (home / "cni-configuration").mkdir()
     bridge = {
         "type": "bridge",
