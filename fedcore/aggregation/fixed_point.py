@@ -38,7 +38,7 @@ Words: TypeAlias = "NDArray[np.uint64]"
 
 PIECE_WORDS = 2**16
 """Values to handle at once: their words fit into the cache."""
-_ENCODED_WORDS = 2**14
+_ENCODED_WORDS = 2**15
 """Values to encode at once: fewer, because each passes through several arrays."""
 _MIN_PIECES = 4
 """Fewest pieces for which a thread is worth its cost."""
@@ -85,7 +85,7 @@ def pack(words: Words, width: int) -> NDArray[Any]:
     """Return the words as they are sent."""
     packed = np.empty(words.size, _PACKED[width])
     if width == 40 and kernels is not None:
-        kernels.pack_words(np.ascontiguousarray(words, np.uint64), packed)
+        kernels.pack_words(np.ascontiguousarray(words, np.uint64), packed.view(np.uint8))
     elif width == 40:
         packed["low"], packed["high"] = words, words >> np.uint64(32)
     else:
@@ -103,11 +103,11 @@ def unpack(body: memoryview, width: int) -> Words:
 
 def add_packed(words: Words, body: memoryview, width: int, *, subtract: bool = False) -> None:
     """Add the first packed words of ``body`` to ``words`` in place, or subtract them."""
-    packed = np.frombuffer(body, _PACKED[width], words.size)
+    packed = np.frombuffer(body, np.uint8, words.size * width // 8)
     if width == 40 and kernels is not None and words.dtype == np.uint64 and words.flags.carray:
         kernels.add_words(words, packed, subtract=subtract)
     else:
-        (np.subtract if subtract else np.add)(words, unpack(body[: packed.nbytes], width) if width == 40 else packed, out=words)
+        (np.subtract if subtract else np.add)(words, unpack(packed.data, width) if width == 40 else packed.view(_PACKED[width]), out=words)
 
 
 def signed(words: Words, width: int) -> NDArray[np.int64]:

@@ -89,6 +89,8 @@ def load(folder: Path) -> Kernels | None:
 
 
 def _address(array: Array) -> int:
+    if array.size and array.flags.carray:  # several times as fast, but only for what can be written
+        return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
     # Not `__array_interface__`: each call would intern the keys of its dict, and the interpreter rebuild its table of strings.
     return int(array.ctypes.data)
 
