@@ -68,7 +68,8 @@ class ProcessOptions(BaseModel):
         try:
             return cls.model_validate(values)
         except ValidationError as error:
-            raise InvalidOptionsError("\n".join(cls._problem(item) for item in error.errors())) from None
+            missing_first = sorted(error.errors(), key=lambda item: item["type"] != "missing")
+            raise InvalidOptionsError("\n".join(map(cls._problem, missing_first))) from None
 
     @classmethod
     def _problem(cls, item: Mapping[str, Any]) -> str:

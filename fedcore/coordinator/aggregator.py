@@ -274,8 +274,8 @@ class Aggregator:
         self.begin(written.stored)
         return written
 
-    async def adopt(self, source: Upload, state: Mapping[str, Any]) -> WrittenVersion:
-        """Store an upload as the version of its round: the initial weights, or what a relay has downloaded.
+    async def adopt(self, source: Upload, state: Mapping[str, Any], version: int = 0) -> WrittenVersion:
+        """Store an upload as a version: the initial weights, or what a relay has downloaded.
 
         Raises
         ------
@@ -285,17 +285,17 @@ class Aggregator:
         if self._merging is not None:
             await self._merging
         began, waited = time.monotonic(), self._versions.waited_s
-        stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state)
+        stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state, version)
         self._release(source)
         self.begin(stored)
         return WrittenVersion(stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, sha256)
 
-    def _adopt(self, source: Upload, state: Mapping[str, Any]) -> tuple[StoredVersion, str]:
+    def _adopt(self, source: Upload, state: Mapping[str, Any], version: int) -> tuple[StoredVersion, str]:
         file, widened = StoredFile(source.checked, source.file.readinto_at), self._algorithm.widened
         if has_dtype(file.checked.layout, widened):
-            stored = self._versions.create(source.round, lambda write, _write_state: write_widened(file, widened, write), state)
+            stored = self._versions.create(version, lambda write, _write_state: write_widened(file, widened, write), state)
         else:
-            stored = self._versions.adopt(file, source.size_bytes, state, source.round)
+            stored = self._versions.adopt(file, source.size_bytes, state, version)
         return stored, self._hash(stored.path)
 
     def _hash(self, path: Path) -> str:

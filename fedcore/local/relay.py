@@ -175,7 +175,7 @@ class DeviceRunner:
         checked = await asyncio.to_thread(check_file, copy.readinto_at, size, any_values=True)
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
-        written = await self._runtime.aggregator.adopt(Upload("base", "", version, copy, checked, size, 0.0), {})
+        written = await self._runtime.aggregator.adopt(Upload("base", "", version, copy, checked, size, 0.0), {}, version)
         return msg.VersionWritten(version, written.stored.base, size)
 
     async def _await_rest(self) -> None:

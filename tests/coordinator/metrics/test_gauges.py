@@ -113,7 +113,7 @@ def end_by(service, reason):
         case EndReason.CHECKPOINT_FAILED:
             service.handle(msg.VersionFailed("no space left on device"))
         case EndReason.INTERNAL_ERROR:
-            service._run([msg.Merge("no such upload", "w", 1, 0)])
+            service.carry_out([msg.Merge("no such upload", "w", 1, 0)])
         case _:
             service.handle(msg.EndJob(reason, "so it was wanted"))
 
