@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from support.programs import leave_out
+
 ROOT = Path(__file__).parents[2]
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))
 LEAST = {1: 0.972, 2: 0.974, 4: 0.969, 8: 0.950}
@@ -28,7 +30,7 @@ def whole_set():
     """The folder of the original files: FEDCORE_DATA, or the one that lies beside a clone here and there."""
     beside = ROOT.parent / "shared" / "data" / "mnist"
     folder = os.environ.get("FEDCORE_DATA") or (str(beside) if beside.is_dir() else "")
-    return folder or pytest.skip("FEDCORE_DATA names no folder with the original MNIST files")
+    return folder or leave_out("FEDCORE_DATA names no folder with the original MNIST files")
 
 
 @pytest.mark.long

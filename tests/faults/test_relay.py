@@ -11,6 +11,7 @@ import pytest
 import safetensors.numpy
 
 from support.coordinator import FEDCORE, JOB, Coordinator, Worker, start_coordinator, stop_coordinator, token_of, until
+from support.tls import certificate_files
 
 
 class Plant:
@@ -28,15 +29,15 @@ class Plant:
             self.processes.append(subprocess.Popen(list(map(str, words)), stderr=errors))
         return self.processes[-1], log
 
-    def worker(self, url, index, task="task"):
-        return self.start("worker", url, index, "--entrypoint", f"drift_task:{task}", "--job-dir", Path(__file__).parents[1] / "support")[0]
+    def worker(self, url, index, *more):
+        self.start("worker", url, index, "--entrypoint", "drift_task:Contrary", "--job-dir", Path(__file__).parents[1] / "support", *more)
 
     def relay(self, devices, *more, attempt=1):
         """Start worker 0 as a relay, and return it as the coordinator of its devices."""
         serving = ["--devices", devices, "--host", "127.0.0.1", "--port", 0, "--token-key", self.folder / "token.key"]
         process, log = self.start("relay", self.coordinator.url, 0, *serving, "--state-dir", self.folder, *more, attempt=attempt)
         until(lambda: " listening " in log.read_text() or process.poll() is not None)
-        found = re.search(r"url=http://127.0.0.1:(\d+)", log.read_text())
+        found = re.search(r"url=https?://127.0.0.1:(\d+)", log.read_text())
         self.relays.append(Coordinator(process, self.folder / "worker-0" / "devices", int(found[1]) if found else 0, 0))
         return self.relays[-1]
 
@@ -85,9 +86,11 @@ def weights(value):
 
 def test_devices_count_as_if_they_were_workers_of_a_masked_job(plant):
     job = plant(3, "  security: {secureAggregation: {mode: required}}\n  transport: {maxChange: 64, maxSamples: 1000}\n")
-    relay = job.relay(2)
-    for url, index in ((relay.url, 0), (relay.url, 1), (job.coordinator.url, 1), (job.coordinator.url, 2)):
-        job.worker(url, index, "Contrary")
+    files = certificate_files(job.folder / "tls")
+    relay = job.relay(2, *files.flags)
+    for index in range(2):
+        job.worker(f"https://localhost:{relay.port}", index, "--ca-file", files.ca)
+        job.worker(job.coordinator.url, index + 1)
     step = (100 - 10 * 101 - 10 * 101 + 102) / 404
     np.testing.assert_allclose(job.result(), [2 * 3 * step, 2 * 4 * step], rtol=1e-6)
     assert job.samples() == [201, 201]

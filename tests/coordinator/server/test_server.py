@@ -23,6 +23,7 @@ from fedcore.wire.protocol import FaultCode, UploadReply
 from fedcore.wire.xmlrpc import encode_call, parse_response
 from support import http_app
 from support.checksum import sum64
+from support.programs import leave_out
 from support.tls import certificate_files
 
 SESSION, OTHERS, TOKEN = http_app.SESSION, http_app.OTHERS, http_app.TOKEN
@@ -614,7 +615,7 @@ def test_listens_on_names_and_both_families(host):
         try:
             await server.start()
         except OSError:
-            pytest.skip("this machine has no IPv6")
+            leave_out("this machine has no IPv6")
         address = server.url.removeprefix("http://").rpartition(":")[0].strip("[]")
         reader, writer = await asyncio.open_connection(address, server.port)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
