@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.aggregation.dtypes import DTYPES, DtypeKind, dtype_of
+from fedcore.aggregation.dtypes import DTYPES, DtypeKind, dtype_of, view_values
 from fedcore.aggregation.errors import InvalidResultError
 from fedcore.aggregation.model_file import VersionWriter
 from fedcore.aggregation.roles import Role
@@ -60,8 +60,7 @@ class _Piece:
 
     def view(self, layout: Layout, file: memoryview) -> Raw:
         """Return the values that a complete file has here."""
-        offset = layout.header_bytes + layout.tensors[self.index].offset + self.start * self.dtype.size
-        return np.frombuffer(file, self.dtype.unsigned, self.count, offset)
+        return view_values(layout, file, layout.tensors[self.index], self.start, self.count)
 
     def size(self, kind: Compression) -> int:
         """Return the number of bytes that are sent."""

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from fedcore.aggregation.dtypes import DtypeKind, dtype_of
-from fedcore.aggregation.fixed_point import signed, unpack
+from fedcore.aggregation.dtypes import DtypeKind, dtype_of, view_values
+from fedcore.aggregation.fixed_point import add_packed, signed
 from fedcore.aggregation.roles import Role
 from fedcore.aggregation.update_validator import read_exactly
 
@@ -79,7 +79,7 @@ def compare_sums(layout: Layout, grid: Grid, sums: Sequence[WordSum]) -> list[Co
         words, piece = np.zeros(count, np.uint64), memoryview(bytearray(count * size))
         for update in one.updates:
             read_exactly(update.readinto_at, first * size, piece)
-            words += unpack(piece, grid.width)
+            add_packed(words, piece, grid.width)
         if one.unmask is not None:
             one.unmask(words)
         return signed(words, grid.width)
@@ -121,7 +121,7 @@ def clip_update(layout: Layout, base: memoryview, update: memoryview, limit: flo
     Sun, Kairouz, Suresh and McMahan, Can You Really Backdoor Federated Learning?, 2019, arXiv:1911.07963: norm clipping.
     """
     pieces = [
-        (dtype_of(piece[0]), _view(own_layout or layout, update, *piece), _view(layout, base, *piece))
+        (dtype_of(piece[0]), view_values(own_layout or layout, update, *piece), view_values(layout, base, *piece))
         for piece in _pieces(layout, _PIECE_VALUES)
     ]
 
@@ -151,14 +151,9 @@ def rebase_update(layout: Layout, update: memoryview, old_base: BaseVersion, new
     """
     with np.errstate(all="ignore"):
         for piece in _pieces(new_base.layout, _PIECE_VALUES):
-            dtype, own, new = dtype_of(piece[0]), _view(layout, update, *piece), _read(new_base, *piece)
+            dtype, own, new = dtype_of(piece[0]), view_values(layout, update, *piece), _read(new_base, *piece)
             dtype.store(dtype.doubles(new)[0] + dtype.subtract(own, _read(old_base, *piece)), own)
             np.copyto(own, new, where=~np.isfinite(dtype.doubles(own)[0]))
-
-
-def _view(layout: Layout, file: memoryview, tensor: Tensor, start: int, count: int) -> Raw:
-    dtype, offset = dtype_of(tensor), layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset
-    return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)
 
 
 def _is_trained(layout: Layout, tensor: Tensor) -> bool:

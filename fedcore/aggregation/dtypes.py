@@ -20,7 +20,7 @@ from fedcore.aggregation.safetensors_header import DTYPE_BITS
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedcore.aggregation.safetensors_header import Tensor
+    from fedcore.aggregation.safetensors_header import Layout, Tensor
 
 
 Raw: TypeAlias = "NDArray[Any]"
@@ -180,3 +180,9 @@ def dtype_of(tensor: Tensor) -> Dtype:
         raise UnsupportedTensorError(
             f"tensor {tensor.name!r} has dtype {tensor.dtype}, which cannot be averaged; use one of {', '.join(DTYPES)}"
         ) from None
+
+
+def view_values(layout: Layout, file: memoryview, tensor: Tensor, start: int, count: int) -> Raw:
+    """Return the bits of ``count`` values from ``start``, not copied, of the tensor of that name in a complete file with this layout."""
+    dtype, offset = dtype_of(tensor), layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset
+    return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)

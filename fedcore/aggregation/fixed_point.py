@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from fedcore.aggregation.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
+from fedcore.aggregation.dtypes import BLOCK_VALUES, DtypeKind, dtype_of, view_values
 from fedcore.aggregation.errors import InvalidResultError, NoUpdatesError
 from fedcore.aggregation.exact_mean import ExactMean, MeanPiece, Workspace
 from fedcore.aggregation.kernels import kernels
@@ -146,8 +146,8 @@ class Encoder:
         for tensor in self._layout.tensors:
             dtype = dtype_of(tensor)
             for start in range(0, tensor.values, _ENCODED_WORDS):
-                count, offset = min(_ENCODED_WORDS, tensor.values - start), self._layout.header_bytes + tensor.offset + start * dtype.size
-                old, new = (np.frombuffer(file, dtype.unsigned, count, offset) for file in (base, update))
+                count = min(_ENCODED_WORDS, tensor.values - start)
+                old, new = (view_values(self._layout, file, tensor, start, count) for file in (base, update))
                 terms = self._terms(tensor, dtype, old, new)
                 if isinstance(terms, Rejected):
                     return terms
