@@ -32,6 +32,8 @@ class RelayOptions(WorkerOptions, ServerOptions):
     """Reject the update of a device whose difference to its base has a greater L2 norm."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Refuse a device that claims more samples."""
+    insecure: bool = False
+    """Allow both: no TLS towards the coordinator, and devices without tokens or TLS. Whoever reaches the port can then take part."""
     entrypoint: str = ""
     """Only for --policy, which checks it: the task of the devices, as MODULE:ATTRIBUTE."""
     state_dir: Path | None = None

@@ -4,7 +4,8 @@ A worker knows its cell from its index and the number of workers, so the coordin
 turn, which spreads the neighbouring places of a site over all cells.
 
 If rounds ask only some workers, the order in which a round draws them is cut into samples, and each sample into cells. So each worker still
-has one cell in a round, and those that drop out are replaced by a further cell, not one by one.
+has one cell in a round, and those that drop out are replaced by a further cell, not one by one. The coordinator announces the seed
+of that order, so one that lies can influence these cells.
 """
 
 from __future__ import annotations
