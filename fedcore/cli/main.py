@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import contextmanager
 from functools import partial
@@ -104,6 +105,10 @@ def run(
         bool,
         typer.Option("--simulate", help="Train the workers in turn, in one process for each core: there can be up to 100,000."),
     ] = False,
+    fork: Annotated[
+        bool,
+        typer.Option(envvar="FEDCORE_FORK", help="Let the processes share FedCore and PyTorch. With --no-fork each imports them itself."),
+    ] = True,
     run_dir: Annotated[
         Path | None,
         typer.Option(
@@ -163,6 +168,9 @@ def run(
         raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
     if log_format not in {"text", "json"}:
         raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
+    from fedcore.launcher import limit_threads
+
+    limit_threads(os.environ)  # before numpy is imported: the workers may be forks of this process
     from fedcore.local.fault_injection import parse_kill, parse_slow
 
     kills, slows = _parsed("--kill", parse_kill, kill), _parsed("--slow", parse_slow, slow)
@@ -193,6 +201,7 @@ def run(
         log_format="json" if log_format == "json" else "text",
         report=report,
         simulate=simulate,
+        fork=fork,
     )
     raise typer.Exit(run_now(options))
 

@@ -17,6 +17,7 @@ from fedcore.cli.live_state import describe_clients
 from fedcore.cli.plain_view import SilentView
 from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory, find_job_file
 from fedcore.cli.views import make_view
+from fedcore.launcher import Launcher
 from fedcore.local.fault_injection import problems
 from fedcore.local.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore.local.runner import Plan, run_job
@@ -34,6 +35,18 @@ if TYPE_CHECKING:
     from fedcore.spec import FederatedJob
 
 _INVALID = 2
+_OF_CHILDREN = (
+    "fedcore.cli.main",
+    "fedcore.cli.process_command",
+    "fedcore.cli.live_page",
+    "fedcore.coordinator.config",
+    "fedcore.coordinator.main",
+    "fedcore.worker.config",
+    "fedcore.worker.main",
+    "fedcore.worker.worker",
+    "numpy.random",
+)
+"""What coordinator and workers import."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +69,8 @@ class RunOptions:
     report: bool = True
     simulate: bool = False
     """Train the workers as simulated clients, in one process for each core."""
+    fork: bool = True
+    """Start the processes as forks of this one, which share what it has imported."""
 
 
 class _NotStartedError(Exception):
@@ -64,14 +79,15 @@ class _NotStartedError(Exception):
 
 def run(options: RunOptions) -> int:
     """Run a job and return the exit code."""
+    launcher = Launcher(fork=options.fork and not any(":" in name for name in options.trackers))  # the user's own are imported here
     with ExitStack() as stack:
         try:
-            plan = _prepare(options, stack)
+            plan = _prepare(options, stack, launcher)
         except _NotStartedError as error:
             print(error, file=sys.stderr)
             return _INVALID
         with _view(plan, options) as view:
-            summary = run_job(plan, view)
+            summary = run_job(plan, view, launcher)
         page = _report(plan.directory.path, summary) if options.report else None
     if options.json:
         print(json.dumps(summary, ensure_ascii=False))
@@ -98,7 +114,7 @@ def _report(run_dir: Path, summary: Mapping[str, Any]) -> Path | None:
     return None
 
 
-def _prepare(options: RunOptions, stack: ExitStack) -> Plan:
+def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
     path, shipped = options.job, options.job is None
     if path is None:
         name = "mnist-torch.yaml" if find_spec("torch") else "mnist-numpy.yaml"
@@ -108,7 +124,7 @@ def _prepare(options: RunOptions, stack: ExitStack) -> Plan:
             print(f"No job file given. Running the example: handwritten digits with {kind}.", file=sys.stderr)
     path = find_job_file(path)
     job_dir = None if shipped else path.resolve().parent
-    job = _load(path, job_dir, options)
+    job = _load(path, job_dir, options, launcher)
     wrong_faults = problems(options.kills, options.slows, job.spec.workers.replicas, job.spec.rounds)
     if wrong_faults:
         raise _NotStartedError("\n".join(f"error: {problem}; nothing was started" for problem in wrong_faults))
@@ -116,6 +132,7 @@ def _prepare(options: RunOptions, stack: ExitStack) -> Plan:
         find_trackers(options.trackers)
     except TrackerError as error:
         raise _NotStartedError(f"error: --tracker (or FEDCORE_TRACKERS): {error}; nothing was started") from None
+    launcher.share(*_OF_CHILDREN)
     try:
         rpc = reserve(options.port, RPC_PORT)
         stack.callback(rpc.release)
@@ -138,12 +155,12 @@ def _prepare(options: RunOptions, stack: ExitStack) -> Plan:
     )
 
 
-def _load(path: Path, job_dir: Path | None, options: RunOptions) -> FederatedJob:
+def _load(path: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher) -> FederatedJob:
     try:
         draft = read_job(path, options.overrides)
         if options.simulate:
             simulate(draft, len(os.sched_getaffinity(0)))
-        job = check_draft_and_entrypoint(draft, job_dir, data_directory())
+        job = check_draft_and_entrypoint(draft, job_dir, data_directory(), launcher)
     except InvalidJobError as error:
         problems_of_job = [str(problem) for problem in error.problems]
         raise _NotStartedError("\n".join([*problems_of_job, f"error: {count_problems(error, path)}; nothing was started"])) from None

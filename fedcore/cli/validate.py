@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, read_job, resolved_yaml
-from fedcore.tasks.entrypoint import check_entrypoint
+from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.task import Context
 from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from fedcore.launcher import Launcher
     from fedcore.spec import FederatedJob
     from fedcore.spec.loading import Draft
 
@@ -65,7 +66,9 @@ def _try_task(job: FederatedJob, job_dir: Path) -> bool:
     return try_task(job.spec, job_dir, data_directory())
 
 
-def check_draft_and_entrypoint(draft: Draft, search_dir: Path | None, data_dir: Path | None = None) -> FederatedJob:
+def check_draft_and_entrypoint(
+    draft: Draft, search_dir: Path | None, data_dir: Path | None = None, launcher: Launcher | None = None
+) -> FederatedJob:
     """Validate a job, import its entrypoint and create the task. Return the job, with an absolute path of ``task.initialWeights``.
 
     Parameters
@@ -76,6 +79,8 @@ def check_draft_and_entrypoint(draft: Draft, search_dir: Path | None, data_dir: 
         Passed to `fedcore.tasks.entrypoint.check_entrypoint`.
     data_dir : Path or None
         Directory of the data set, if the job will run with one.
+    launcher : Launcher or None
+        The one that will start the workers, if the job will run.
 
     Raises
     ------
@@ -98,7 +103,7 @@ def check_draft_and_entrypoint(draft: Draft, search_dir: Path | None, data_dir: 
         spec = spec.model_copy(update={"task": spec.task.model_copy(update={"initial_weights": str(file)})})
         job = job.model_copy(update={"spec": spec})
     context = Context(0, spec.clients, spec.seed, spec.task.parameters, data_dir)
-    problems += _task_problems(draft, spec.task.entrypoint, search_dir, context)
+    problems += _task_problems(draft, spec.task.entrypoint, search_dir, context, launcher)
     if problems:
         raise InvalidJobError(problems)
     return job
@@ -122,8 +127,10 @@ def _entrypoint(draft: Draft) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _task_problems(draft: Draft, entrypoint: str, search_dir: Path | None, context: Context | None = None) -> list[Problem]:
-    wrong = check_entrypoint(entrypoint, search_dir, context=context)
+def _task_problems(
+    draft: Draft, entrypoint: str, search_dir: Path | None, context: Context | None = None, launcher: Launcher | None = None
+) -> list[Problem]:
+    wrong = check_entrypoint(entrypoint, search_dir, context=context, launcher=launcher)
     if wrong is None:
         return []
     path: tuple[str, ...] = _ENTRYPOINT

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore.engine.reasons import EndReason, Phase
+from fedcore.launcher import Command, Launcher, limit_threads
 from fedcore.local.fault_injection import COORDINATOR
 from fedcore.local.supervisor import Exited
 from fedcore.report.summary import End
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-COMMAND = (sys.executable, "-P", "-m", "fedcore.cli.main")
+    from fedcore.launcher import Child
+
+_MAIN = "fedcore.cli.main"
+COMMAND = (sys.executable, "-P", "-m", _MAIN)
 """Starts ``fedcore``. ``-P`` removes the current directory from the import path, where a file could have the name of a library."""
 
-_THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
-_PASSED_ON = {"FEDCORE_DATA", "FEDCORE_METRICS_MONITORED", "FEDCORE_PUSHGATEWAY"}
+_PASSED_ON = {"FEDCORE_DATA", "FEDCORE_METRICS_MONITORED", "FEDCORE_PUSHGATEWAY", "FEDCORE_TORCH_THREADS"}
 _LOG_TAIL_BYTES = 4096
 _MESSAGE_CHARS = 512
 
@@ -35,8 +37,7 @@ def child_environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> d
     By default, numerical libraries use one thread per process, because the workers share the machine's cores.
     """
     environment = {key: value for key, value in inherited.items() if not key.startswith("FEDCORE_") or key in _PASSED_ON}
-    for variable in _THREADS:
-        environment.setdefault(variable, "1")
+    limit_threads(environment)
     environment["PYTHONUNBUFFERED"] = "1"
     return environment | dict(own)
 
@@ -46,7 +47,7 @@ class Process:
     """A running child."""
 
     name: str
-    popen: subprocess.Popen[bytes]
+    child: Child
     descriptor: int
     """Process file descriptor. It is readable when the process has ended, and signals through it cannot reach another process."""
     log: Path
@@ -63,7 +64,7 @@ class Process:
     def reap(self) -> Exited:
         """Collect the exit status of an ended process, and kill all remaining processes that it started."""
         self._kill_group()  # before wait, after which another process may get the same id
-        code = self.popen.wait()
+        code = self.child.wait()
         os.close(self.descriptor)
         reason, message, end = self._exit_report()
         if code < 0:  # killed, so the last line of the log is not the reason
@@ -74,7 +75,7 @@ class Process:
 
     def _kill_group(self) -> None:
         with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.popen.pid, signal.SIGKILL)
+            os.killpg(self.child.pid, signal.SIGKILL)
 
     def _exit_report(self) -> tuple[str, str, End | None]:
         try:
@@ -94,20 +95,13 @@ def start_process(
     log: Path,
     termination: Path,
     descriptors: Sequence[int],
+    launcher: Launcher | None = None,
 ) -> Process:
-    """Start ``fedcore ARGUMENTS`` in its own process group, so that Ctrl-C reaches only the runner."""
+    """Start ``fedcore ARGUMENTS`` in its own process group; without a launcher as a new interpreter."""
     termination.unlink(missing_ok=True)
     with log.open("ab") as output:
-        popen = subprocess.Popen(
-            [*COMMAND, *arguments],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            env=dict(environment),
-            pass_fds=descriptors,
-            process_group=0,
-        )
-    return Process(name, popen, os.pidfd_open(popen.pid), log, termination)
+        child = (launcher or Launcher()).start(Command(_MAIN, arguments, environment, output.fileno(), descriptors))
+    return Process(name, child, os.pidfd_open(child.pid), log, termination)
 
 
 def last_line(log: Path) -> str:

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
+    from fedcore.launcher import Launcher
     from fedcore.local.fault_injection import Kill, Slow
     from fedcore.local.supervisor import Action
     from fedcore.report.run_directory import RunDirectory
@@ -134,9 +135,9 @@ class Plan:
 _DRAIN_SECONDS = 5
 
 
-def run_job(plan: Plan, view: View) -> dict[str, Any]:
+def run_job(plan: Plan, view: View, launcher: Launcher) -> dict[str, Any]:
     """Run a job until it and all its processes have ended. Return the summary, which is also written to the run directory."""
-    runner = _Runner(plan, view)
+    runner = _Runner(plan, view, launcher)
     try:
         with runner.signals():
             runner.loop()
@@ -146,8 +147,9 @@ def run_job(plan: Plan, view: View) -> dict[str, Any]:
 
 
 class _Runner:
-    def __init__(self, plan: Plan, view: View) -> None:
+    def __init__(self, plan: Plan, view: View, launcher: Launcher) -> None:
         self._plan = plan
+        self._launcher = launcher
         self._view = view
         spec = plan.job.spec
         backoff = spec.failure_policy.restart_backoff_seconds
@@ -280,6 +282,7 @@ class _Runner:
             log=directory.logs / f"{start.name}.log",
             termination=termination,
             descriptors=descriptors,
+            launcher=self._launcher,
         )
         if start.name == COORDINATOR:
             os.close(descriptors[1])

@@ -1,4 +1,4 @@
-"""Import a task's entrypoint (``module:attribute``), and check it before a run.
+"""Import a task's entrypoint (``module:attribute``).
 
 A failing import is the most common mistake in a job file, and Python's own message does not tell whether the task's module is missing or
 one that it imports. Each case has its own message here, with file and line.
@@ -6,17 +6,12 @@ one that it imports. Each case has its own message here, with file and line.
 
 from __future__ import annotations
 
-import contextlib
 import difflib
 import hashlib
 import importlib
 import importlib.machinery
 import importlib.util
-import json
-import os
-import subprocess
 import sys
-import tempfile
 import traceback
 from functools import lru_cache, partial
 from pathlib import Path
@@ -24,15 +19,13 @@ from types import ModuleType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from fedcore.file_fingerprint import fingerprint, hash_file
-from fedcore.log import log_event
-from fedcore.tasks.errors import EntrypointError, InvalidParameterError, locate_error
-from fedcore.tasks.task import Context
+from fedcore.tasks.errors import EntrypointError, locate_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from fedcore.file_fingerprint import Fingerprint
-    from fedcore.tasks.task import Task
+    from fedcore.tasks.task import Context, Task
 
 
 # -- import -------------------------------------------------------------------------------------------------------------------------------
@@ -163,7 +156,8 @@ def _location(error: BaseException) -> str:
 
 # -- checks before a run ------------------------------------------------------------------------------------------------------------------
 
-_CHECK = "fedcore_check"
+CHECK = "fedcore_check"
+"""Attribute of an entrypoint with its own check."""
 Entrypoint = TypeVar("Entrypoint", bound="Callable[..., object]")
 
 
@@ -178,87 +172,7 @@ def checked_by(check: Callable[[Context], object]) -> Callable[[Entrypoint], Ent
     """
 
     def decorate(entrypoint: Entrypoint) -> Entrypoint:
-        setattr(entrypoint, _CHECK, check)
+        setattr(entrypoint, CHECK, check)
         return entrypoint
 
     return decorate
-
-
-def check_entrypoint(
-    entrypoint: str, search_dir: Path | None = None, timeout: float = 60.0, *, context: Context | None = None
-) -> str | None:
-    """Import an entrypoint in a separate process, and return what is wrong with it, or None.
-
-    So this process imports neither the task nor torch, and survives a crash. A problem with a parameter starts with its field:
-    ``spec.task.parameters.NAME: ``.
-
-    Parameters
-    ----------
-    entrypoint, search_dir
-        As for `load_entrypoint`.
-    timeout : float
-        Seconds after which the check is given up with a warning. Importing large libraries from a cold disk can take minutes.
-    context : Context or None
-        Context of worker 0, to make the entrypoint's own check (`checked_by`) as well.
-    """
-    reading, writing = os.pipe()
-    command = [sys.executable, "-P", "-c", "from fedcore.tasks.entrypoint import _check_in_child; _check_in_child()"]
-    command += [str(writing), entrypoint, "" if search_dir is None else str(search_dir)]
-    # Do not read pipe or stderr until their end: a process that the task has started may keep them open.
-    os.set_blocking(reading, False)
-    try:
-        with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stderr:
-            stdin.write(b"" if context is None else _encode(context))
-            stdin.seek(0)
-            done = subprocess.run(
-                command,
-                check=False,
-                pass_fds=[writing],
-                stdin=stdin,
-                stdout=subprocess.DEVNULL,
-                stderr=stderr,
-                timeout=timeout,
-            )
-            stderr.seek(0)
-            output = stderr.read().decode(errors="replace")
-        # Without a result this raises an error, because the write end is still open here.
-        with contextlib.suppress(BlockingIOError):
-            return os.read(reading, _MAX_RESULT_BYTES).decode(errors="replace").removeprefix(_OK) or None
-    except subprocess.TimeoutExpired:
-        log_event("entrypoint_not_checked", at="warning", entrypoint=entrypoint, message=f"importing it takes longer than {timeout:g} s")
-        return None
-    finally:
-        os.close(reading)
-        os.close(writing)
-    last = (output.strip().splitlines() or ["it printed nothing"])[-1]
-    return f'cannot import "{entrypoint}": the process ended with exit code {done.returncode}: {last}'
-
-
-_OK = "ok"
-_MAX_RESULT_BYTES = 8192
-"""A pipe holds this much without a reader."""
-
-
-def _check_in_child() -> None:
-    """Run in the child process of `check_entrypoint`: write the result to the file descriptor in the first argument."""
-    descriptor, entrypoint, folder = sys.argv[1:4]
-    encoded = sys.stdin.buffer.read()
-    try:
-        create_task = load_entrypoint(entrypoint, Path(folder) if folder else None)
-        check = getattr(create_task, _CHECK, None)
-        if encoded and check is not None:
-            check(_decode(encoded))
-        result = _OK
-    except (EntrypointError, InvalidParameterError) as error:
-        result = str(error)
-    os.write(int(descriptor), result.encode()[:_MAX_RESULT_BYTES])
-
-
-def _encode(context: Context) -> bytes:
-    data_dir = None if context.data_dir is None else str(context.data_dir)
-    return json.dumps([context.index, context.replicas, context.seed, dict(context.parameters), data_dir]).encode()
-
-
-def _decode(encoded: bytes) -> Context:
-    index, replicas, seed, parameters, data_dir = json.loads(encoded)
-    return Context(index, replicas, seed, parameters, None if data_dir is None else Path(data_dir))

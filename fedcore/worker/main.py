@@ -6,6 +6,7 @@ import gc
 import os
 from typing import TYPE_CHECKING
 
+from fedcore.launcher import limit_threads
 from fedcore.log import log_event
 from fedcore.worker.exit_status import ExitReason, ExitStatus, write_termination
 from fedcore.worker.observer import Observer
@@ -17,16 +18,11 @@ if TYPE_CHECKING:
     from fedcore.worker.worker import Devices
 
 
-_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
-
-
 def run(options: WorkerOptions, devices: Devices | None = None) -> int:
     """Run one worker to its end and return the exit code. Call it once, from the main thread of the process."""
     signals = SignalHandler(options.drain_seconds)
     signals.install(options.lifeline_fd)
-    for variable in _THREAD_VARIABLES:
-        # Workers that share a machine would compete for its cores with a thread pool each. The libraries read this when they are imported.
-        os.environ.setdefault(variable, "1")
+    limit_threads(os.environ)
     from fedcore.worker.worker import WorkerLoop
 
     gc.freeze()  # what was imported stays, and need not be searched for garbage, nor at the exit

@@ -6,6 +6,7 @@ that the coordinator makes otherwise. So the new version has the same bytes as i
 
 from __future__ import annotations
 
+import atexit
 import gc
 import math
 import os
@@ -73,6 +74,7 @@ class ClientRunner:
         self._most_bytes = _resident_bytes() + _KEPT_BYTES
         self.abilities = self._runner(welcome.index).abilities
         gc.freeze()  # or the many short-lived tasks make the collector search all of a framework again and again
+        atexit.register(gc.unfreeze)  # or Triton, which PyTorch imports, lists its objects as leaks
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights."""

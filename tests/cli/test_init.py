@@ -9,7 +9,7 @@ import yaml
 
 from fedcore.cli.init import _missing, init, templates
 from fedcore.spec.loading import load_job
-from fedcore.tasks.entrypoint import check_entrypoint
+from fedcore.tasks.entrypoint_check import check_entrypoint
 
 FILES = {"task.py", "job.yaml", "Dockerfile", "README.md", "test_task.py"}
 

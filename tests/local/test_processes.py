@@ -6,6 +6,7 @@ import os
 import select
 import signal
 
+import psutil
 import pytest
 
 from fedcore.local.processes import Process, child_environment, start_process
@@ -32,7 +33,7 @@ def started(tmp_path):
 
     yield start
     for process in children:
-        if process.popen.returncode is None:
+        if psutil.pid_exists(process.child.pid):
             process.send(signal.SIGKILL)
             process.reap()
 
@@ -45,10 +46,11 @@ def ended(process: Process) -> Exited:
 
 
 def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
-    inherited = {"PATH": "/bin", "FEDCORE_RUN_DIR": "/r", "FEDCORE_DATA": "/d", "MKL_NUM_THREADS": "4"}
+    inherited = {"PATH": "/bin", "FEDCORE_RUN_DIR": "/r", "FEDCORE_DATA": "/d", "FEDCORE_TORCH_THREADS": "3", "MKL_NUM_THREADS": "4"}
     environment = child_environment(inherited, {"FEDCORE_ATTEMPT": "2"})
     assert "FEDCORE_RUN_DIR" not in environment
     assert environment["FEDCORE_DATA"] == "/d"
+    assert environment["FEDCORE_TORCH_THREADS"] == "3"
     assert environment["FEDCORE_ATTEMPT"] == "2"
     assert (environment["OMP_NUM_THREADS"], environment["MKL_NUM_THREADS"]) == ("1", "4")
 

@@ -164,7 +164,7 @@ def children(process):
     """Return a runner's processes by name; the coordinator is ``coordinator``, a worker its index."""
     found = {}
     for child in psutil.Process(process.pid).children():
-        command = child.cmdline()
+        command = " ".join(child.cmdline()).split()  # the title of a fork is one text
         found[command[command.index("--index") + 1] if "worker" in command else "coordinator"] = child
     return found
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from fedcore.tasks import Context
-from fedcore.tasks.entrypoint import check_entrypoint, code_sha256, load_entrypoint
+from fedcore.tasks.entrypoint import code_sha256, load_entrypoint
+from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 
 MODULES = {

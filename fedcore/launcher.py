@@ -1,0 +1,184 @@
+"""Start Python processes, as new interpreters or as forks of this one.
+
+Importing FedCore takes a process about a second, and PyTorch five more and 700 MB. Forks share both. They never share a task: its module
+may open files or seed random numbers, so each process imports it for itself.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import gc
+import importlib
+import io
+import os
+import signal
+import subprocess
+import sys
+import traceback
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, MutableMapping, Sequence
+
+_THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
+_LIBRARIES = {"torch": ("torch", "torch._dynamo"), "torchvision": ("torchvision",)}
+"""Libraries that forks can share, with their modules. PyTorch imports the second one for the first optimizer."""
+_GPUS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+"""Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has asked about, and an import may ask."""
+
+
+def limit_threads(environment: MutableMapping[str, str]) -> None:
+    """Let numerical libraries use one thread, unless the user has chosen: workers share the cores. They read it when they are imported."""
+    for variable in _THREAD_VARIABLES:
+        environment.setdefault(variable, "1")
+
+
+class Child(Protocol):
+    """A process that was started, in a process group of its own."""
+
+    pid: int
+
+    def wait(self) -> int:
+        """Wait for its end, and return its exit code, or the negative number of the signal that has ended it."""
+
+
+class Command(NamedTuple):
+    """What a process runs."""
+
+    module: str
+    """It has a function ``main``, which reads ``sys.argv``."""
+    arguments: Sequence[str]
+    environment: Mapping[str, str]
+    output: int
+    """Descriptor for stdout and stderr."""
+    descriptors: Sequence[int] = ()
+    """Those that stay open, beside the standard ones."""
+    stdin: int | None = None
+    """Descriptor; None for no input."""
+
+
+class Launcher:
+    """Starts processes.
+
+    Parameters
+    ----------
+    fork : bool
+        Fork this process, as long as it has one thread. Use it only in a command of FedCore that has imported no code of the user.
+    """
+
+    def __init__(self, *, fork: bool = False) -> None:
+        self._fork = fork
+
+    @property
+    def forks(self) -> bool:
+        """Whether the next process will be a fork. Another thread might hold a lock, which nothing would release there."""
+        return self._fork and len(list(Path("/proc/self/task").iterdir())) == 1
+
+    @property
+    def shareable(self) -> list[str]:
+        """Libraries for which `share` would save time and memory."""
+        if not self.forks or any(Path(device).exists() for device in _GPUS):
+            return []
+        return [library for library in _LIBRARIES if library not in sys.modules]
+
+    def share(self, *names: str) -> None:
+        """Import libraries or modules for all later processes. If that fails, they become new interpreters, and report it themselves."""
+        if self.forks and _LIBRARIES.keys() & names:
+            atexit.register(_silence_stderr)
+        try:
+            for module in (module for name in names for module in _LIBRARIES.get(name, (name,))):
+                if self.forks:
+                    importlib.import_module(module)
+        except Exception:  # noqa: BLE001 - a broken installation raises anything
+            self._fork = False
+
+    def start(self, command: Command) -> Child:
+        """Start a process in its own process group, so that Ctrl-C does not reach it. Its output is not buffered."""
+        environment = {**command.environment, "PYTHONUNBUFFERED": "1"}
+        if not self.forks:
+            return subprocess.Popen(
+                [sys.executable, "-P", "-m", command.module, *command.arguments],  # -P: a file here may have the name of a library
+                stdin=subprocess.DEVNULL if command.stdin is None else command.stdin,
+                stdout=command.output,
+                stderr=command.output,
+                env=environment,
+                pass_fds=command.descriptors,
+                process_group=0,
+            )
+        for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
+            stream.flush()
+        gc.freeze()  # or the collector would write to all shared pages
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # until the fork has handlers of its own
+        try:
+            if not (pid := os.fork()):
+                _run_in_fork(command._replace(environment=environment), mask)
+            os.setpgid(pid, pid)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return _Fork(pid)
+
+
+def _silence_stderr() -> None:
+    """Drop what is printed after the last Python code: Triton would list its frozen objects as leaks (findings/triton-frozen-leaks.sh)."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+
+
+class _Fork:
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+
+    def wait(self) -> int:
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+
+
+def _run_in_fork(command: Command, mask: set[int | signal.Signals]) -> NoReturn:
+    """Run a command and end as an interpreter does, without returning to the parent's code."""
+    code = 1
+    try:
+        _leave_parent(command)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        importlib.import_module(command.module).main()
+        code = 0
+    except SystemExit as end:
+        if end.code is None or isinstance(end.code, int):
+            code = end.code or 0
+        else:
+            print(end.code, file=sys.stderr)
+    except BaseException:  # noqa: BLE001 - as the interpreter would
+        traceback.print_exc()
+    finally:
+        try:
+            ctypes.pythonapi.Py_Exit(code)  # waits for threads, calls what `atexit` has, and closes the task's files
+        finally:
+            os._exit(code)
+
+
+def _leave_parent(command: Command) -> None:
+    """Give a fork the state that a new interpreter would have."""
+    from setproctitle import setproctitle
+
+    os.setpgid(0, 0)
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    os.dup2(os.open(os.devnull, os.O_RDONLY) if command.stdin is None else command.stdin, 0)
+    for number in (1, 2):
+        os.dup2(command.output, number)
+    for number in {int(entry.name) for entry in Path("/proc/self/fd").iterdir()} - {0, 1, 2, *command.descriptors}:
+        os.closerange(number, number + 1)  # no error for the one with which they were listed
+    sys.stdout, sys.stderr = (
+        io.TextIOWrapper(io.FileIO(number, "w", closefd=False), errors="backslashreplace", write_through=True) for number in (1, 2)
+    )
+    sys.argv = ["fedcore", *command.arguments]
+    setproctitle(" ".join(sys.argv))  # first: it finds its memory by the first variable of the environment
+    os.environ.clear()
+    os.environ.update(command.environment)
+    if not sys.flags.safe_path:
+        del sys.path[0]
+    # Python seeds its own random numbers in each fork.
+    if (random := sys.modules.get("numpy.random")) is not None:
+        random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()

@@ -1,0 +1,142 @@
+"""Check a task's entrypoint before a run, in a separate process: this one does not import the task, and survives a crash."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import signal
+import sys
+import tempfile
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedcore.launcher import Command, Launcher
+from fedcore.log import log_event
+from fedcore.tasks.entrypoint import CHECK, load_entrypoint
+from fedcore.tasks.errors import EntrypointError, InvalidParameterError
+from fedcore.tasks.task import Context
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_OK = "ok"
+_MAX_RESULT_BYTES = 8192
+"""A pipe holds this much without a reader."""
+
+
+def check_entrypoint(
+    entrypoint: str,
+    search_dir: Path | None = None,
+    timeout: float = 60.0,
+    *,
+    context: Context | None = None,
+    launcher: Launcher | None = None,
+) -> str | None:
+    """Import an entrypoint, and return what is wrong with it, or None.
+
+    A problem with a parameter starts with its field: ``spec.task.parameters.NAME: ``.
+
+    Parameters
+    ----------
+    entrypoint, search_dir
+        As for `load_entrypoint`.
+    timeout : float
+        Seconds after which the check is given up with a warning. Importing large libraries from a cold disk can take minutes.
+    context : Context or None
+        Context of worker 0, to make the entrypoint's own check (`checked_by`) as well.
+    launcher : Launcher or None
+        The one that will start the workers. If the task imports a library that it can share, it does so, and the check starts again.
+    """
+    launcher = launcher or Launcher()
+    while True:
+        libraries = launcher.shareable
+        result = _check(launcher, [entrypoint, str(search_dir or ""), *libraries], b"" if context is None else _encode(context), timeout)
+        if result is None:
+            log_event(
+                "entrypoint_not_checked", at="warning", entrypoint=entrypoint, message=f"importing it takes longer than {timeout:g} s"
+            )
+        if result is None or result not in libraries:
+            return None if result == _OK else result
+        launcher.share(result)
+
+
+def _check(launcher: Launcher, arguments: Sequence[str], given: bytes, timeout: float) -> str | None:
+    """Run `main` in a process, and return its result; None if it takes too long."""
+    with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as output, contextlib.ExitStack() as stack:
+        stdin.write(given)
+        stdin.seek(0)
+        reading, writing = os.pipe()
+        for end in (reading, writing):
+            stack.callback(os.close, end)
+        command = Command(__name__, [str(writing), *arguments], dict(os.environ), output.fileno(), [writing], stdin.fileno())
+        child = launcher.start(command)
+        try:
+            descriptor = os.pidfd_open(child.pid)
+            stack.callback(os.close, descriptor)
+            watched = select.poll()  # the pipe does not end with the process: one that the task has started may keep it open
+            for awaited in (reading, descriptor):
+                watched.register(awaited, select.POLLIN)
+            ready = dict(watched.poll(timeout * 1000))
+            if reading in ready:
+                result = os.read(reading, _MAX_RESULT_BYTES).decode(errors="replace")
+                watched.unregister(reading)
+                watched.poll(timeout * 1000)  # what the task has registered with `atexit`
+                return result
+        finally:
+            os.killpg(child.pid, signal.SIGKILL)
+            code = child.wait()
+        if not ready:
+            return None
+        output.seek(0)
+        last = (output.read().decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
+        return f'cannot import "{arguments[0]}": the process ended with exit code {code}: {last}'
+
+
+def main() -> None:
+    """Make the check, and write its result to the file descriptor in the first argument."""
+    descriptor, entrypoint, folder, *libraries = sys.argv[1:]
+    encoded = sys.stdin.buffer.read()
+    if libraries:
+        _stop_at_import(libraries, int(descriptor))
+    try:
+        create_task = load_entrypoint(entrypoint, Path(folder) if folder else None)
+        check = getattr(create_task, CHECK, None)
+        if encoded and check is not None:
+            check(_decode(encoded))
+        result = _OK
+    except (EntrypointError, InvalidParameterError) as error:
+        result = str(error)
+    os.write(int(descriptor), result.encode()[:_MAX_RESULT_BYTES])
+
+
+def _stop_at_import(libraries: Sequence[str], descriptor: int) -> None:
+    """End the check when one of these libraries is about to be imported, with its name as the result.
+
+    It goes on if the task has set variables for the library, or has its own copy: the parent's import would not be the same.
+    """
+    specs, environment = {name: PathFinder.find_spec(name) for name in libraries}, dict(os.environ)
+
+    def audit(event: str, details: tuple[Any, ...]) -> None:
+        spec = specs.get(details[0].partition(".")[0]) if event == "import" else None
+        if spec is not None and spec == PathFinder.find_spec(spec.name) and os.environ == environment:
+            os.write(descriptor, spec.name.encode())
+            os._exit(0)
+
+    sys.addaudithook(audit)
+
+
+def _encode(context: Context) -> bytes:
+    data_dir = None if context.data_dir is None else str(context.data_dir)
+    return json.dumps([context.index, context.replicas, context.seed, dict(context.parameters), data_dir]).encode()
+
+
+def _decode(encoded: bytes) -> Context:
+    index, replicas, seed, parameters, data_dir = json.loads(encoded)
+    return Context(index, replicas, seed, parameters, None if data_dir is None else Path(data_dir))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,93 @@
+"""The processes of ``fedcore run`` are forks of it. A task cannot tell them from new interpreters."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from fedcore.launcher import _GPUS
+
+PROBE = """
+import atexit, json, os, random, signal, sys, threading
+FIRST
+SHARED = "torch" in sys.modules
+import numpy as np
+IMPORTS
+from steps_task import Steps
+
+FILES = [os.readlink(entry.path) for entry in os.scandir("/proc/self/fd")]
+DRAWN = [random.random(), np.random.random(), np.random.default_rng().random(), *MORE]
+
+
+def task(context):
+    global unclosed
+    unclosed = open(f"unclosed-{context.index}", "w")
+    unclosed.write("written")
+    atexit.register(print, "at exit")
+    threading.Thread(target=lambda: (threading.main_thread().join(), print("in a thread"))).start()
+    seen = {
+        "drawn": DRAWN,
+        "shared": SHARED,
+        "files": FILES,
+        "title": open("/proc/self/cmdline").read().replace("\\0", " "),
+        "same": {
+            "stdin": sys.stdin.read(),
+            "own group": os.getpgrp() == os.getpid(),
+            "blocked": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
+            "variables": sorted(name for name in os.environ if name.startswith(("FEDCORE", "OMP", "PYTHON"))),
+            "path": sys.path,
+        },
+    }
+    with open(f"seen-{context.index}.json", "w") as file:
+        json.dump(seen, file)
+    return Steps(context.index)
+"""
+
+
+def probe(runs, *arguments, first="", imports="", more="[]"):
+    """Run two workers, and return what each has seen."""
+    (runs.folder / "probe.py").write_text(PROBE.replace("FIRST", first).replace("IMPORTS", imports).replace("MORE", more))
+    done = runs.run("--workers=2", "--rounds=1", "--set=spec.task.entrypoint=probe:task", *arguments)
+    assert done.exit_code == 0, done.stderr
+    for index in range(2):
+        assert (runs.folder / f"unclosed-{index}").read_text() == "written"
+        assert (done.run_dir / f"logs/worker-{index}.log").read_text().endswith("in a thread\nat exit\n")
+    one, other = (json.loads((runs.folder / f"seen-{index}.json").read_text()) for index in range(2))
+    assert not set(one["drawn"]) & set(other["drawn"])
+    return one, other
+
+
+def test_a_fork_is_like_a_new_interpreter_and_has_no_file_of_the_runner(runs):
+    _, forked = probe(runs)
+    runs.run_dir.rename(runs.folder / "forked")
+    _, new = probe(runs, "--no-fork")
+    assert forked["title"].startswith("fedcore worker --coordinator")
+    assert " -m fedcore.cli.main worker " in new["title"]
+    assert forked["same"] == new["same"]
+    assert [name.partition(":")[0] for name in forked["files"] if not name.startswith("/proc/")] == [
+        name.partition(":")[0] for name in new["files"] if not name.startswith("/proc/")
+    ]
+
+
+@pytest.mark.torch
+def test_workers_share_pytorch_but_not_its_random_numbers(runs):
+    seen = probe(runs, imports="import torch", more="[torch.rand(()).item()]")
+    assert [one["shared"] for one in seen] == [not any(map(os.path.exists, _GPUS))] * 2
+
+
+@pytest.mark.torch
+def test_a_task_that_sets_a_variable_for_pytorch_imports_it_itself(runs):
+    seen = probe(runs, first="os.environ['TORCH_SHOW_CPP_STACKTRACES'] = '0'", imports="import torch")
+    assert [one["shared"] for one in seen] == [False, False]
+
+
+def test_a_library_that_cannot_be_imported_is_named_by_the_check(runs):
+    (runs.folder / "site").mkdir()
+    (runs.folder / "site/torch.py").write_text("raise OSError('libcudnn.so is missing')\n")
+    (runs.folder / "steps_task.py").write_text("import torch\n")
+    runs.environment["PYTHONPATH"] = str(runs.folder / "site")
+    done = runs.run()
+    assert done.exit_code == 2
+    assert "raised OSError: libcudnn.so is missing" in done.stderr
