@@ -32,10 +32,11 @@ from fedcore.engine import messages as msg
 from fedcore.engine.engine import Stage
 from fedcore.engine.reasons import EndReason
 from fedcore.engine.relay import RelayEngine
-from fedcore.log import log_event
+from fedcore.file_sync import write_atomically
+from fedcore.log import log_event, log_failure
 from fedcore.report.run_directory import SPOOL, VERSIONS
 from fedcore.spec import Spec
-from fedcore.wire.protocol import MAX_SAMPLES, TaskKind
+from fedcore.wire.protocol import MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.worker import main as worker
 from fedcore.worker.errors import ModelGoneError, WeightsFormatError, WorkerExitError
 from fedcore.worker.exit_status import ExitReason, ExitStatus
@@ -48,7 +49,7 @@ if TYPE_CHECKING:
 
     from fedcore.engine.membership import Worker
     from fedcore.local.relay_options import RelayOptions
-    from fedcore.wire.protocol import TaskOrder, UpdateReport, Welcome
+    from fedcore.wire.protocol import TaskOrder, Welcome
     from fedcore.worker.heartbeat import Activity, HeartbeatThread
 
 
@@ -73,6 +74,7 @@ class DeviceRunner:
         self._known: dict[int, Worker] = {}
         """Each device as it has registered last. One that is away may be back in the next round."""
         self._abilities = Abilities()
+        self._devices_finish = False
         threading.Thread(target=self._loop.run_forever, name="devices", daemon=True).start()
 
     def _call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -106,10 +108,21 @@ class DeviceRunner:
         return report
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
-        """Give the weights in ``file`` to the devices, to measure them or to finish with them, as the order says."""
+        """Let the devices measure the weights in ``file``."""
         return self._call(self._carry_out(order, file))
 
-    finish = evaluate
+    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+        """Write the final weights to the model file, and give them to the devices that want them. An error is reported."""
+        report = UpdateReport(base="" if order.base is None else order.base.id)
+        if self._devices_finish:
+            report = self._call(self._carry_out(order, file))
+        if self._options.model_file is not None:
+            try:
+                write_atomically(self._options.model_file, file.body, mode=0o600)
+            except OSError as error:
+                log_failure("model_not_written", error)
+                return report.model_copy(update={"declined": "the relay cannot write its model file; see its log"})
+        return report
 
     def close(self, status: ExitStatus) -> None:
         """Tell the devices if the job has ended. Otherwise they wait for the relay's next start."""
@@ -149,10 +162,12 @@ class DeviceRunner:
         live = list(self._engine.members.live())
         self._known |= {device.index: device for device in live}
         known = self._known.values()
+        self._devices_finish = any(TaskKind.FINISH in device.kinds for device in known)
+        own = set() if self._options.model_file is None else {TaskKind.FINISH}
         self._abilities = Abilities(
             samples=min(sum(device.samples for device in known), MAX_SAMPLES),
             eval_samples=min(sum(device.eval_samples for device in known), MAX_SAMPLES),
-            tasks=frozenset(kind for device in known for kind in device.kinds) - {TaskKind.SUM},
+            tasks=frozenset(kind for device in known for kind in device.kinds) - {TaskKind.SUM} | own,
             fingerprint=max((device.fingerprint for device in live), default=self._abilities.fingerprint),
         )
         return self._abilities

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from fedcore.coordinator.config import ServerOptions
 from fedcore.worker.config import WorkerOptions
 
-_OF_DEVICES = ("privacy_ledger", "epsilon_ceiling", "ceiling_delta", "model_file", "min_count", "slow")
+_OF_DEVICES = ("privacy_ledger", "epsilon_ceiling", "ceiling_delta", "min_count", "slow")
 """Options of a worker that only those can keep who run the task."""
 
 

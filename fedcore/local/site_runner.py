@@ -29,6 +29,7 @@ from fedcore.local.signals import SignalWaiter
 from fedcore.local.supervisor import worker_cause
 from fedcore.log import log_event
 from fedcore.offers import Offer, SiteReport, read_offers
+from fedcore.options import ProcessOptions
 from fedcore.report.run_directory import MODEL, STATE, write_json
 from fedcore.tasks.entrypoint import code_sha256
 from fedcore.wire.errors import RpcFaultError
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
     from fedcore.file_fingerprint import Fingerprint
     from fedcore.local.processes import Process
-    from fedcore.worker.site_policy import AuditEvent, JobRule
+    from fedcore.worker.site_policy import AuditEvent, JobRule, Relay
 
 JOBS = "jobs.json"
 """What is offered, and what became of it; ``fedcore site jobs`` shows it."""
@@ -368,16 +369,21 @@ class SiteRunner:
             if wanted:
                 (self._directory / job.id).mkdir(mode=0o700, exist_ok=True)
                 write_atomically(self._directory / job.id / "policy.json", wanted)
-        if wanted and job.offered and not job.result:
+        if decision.rule is not None and job.offered and not job.result:
             job.places = {index: place for index, place in job.places.items() if place.process is not None or index in offer.indexes}
             for index in offer.indexes:
                 place = job.places.setdefault(index, _Place())
                 if place.process is None and not place.over and time.monotonic() >= place.record.not_before:
-                    self._start(job, index, place)
+                    self._start(job, index, place, decision.rule.relay)
 
-    def _start(self, job: _Job, index: int, place: _Place) -> None:
+    def _start(self, job: _Job, index: int, place: _Place, relay: Relay | None) -> None:
         settings, offer, folder = self._settings, job.offer, self._directory / job.id
-        arguments = ["worker", "--coordinator", job.hub.url + offer.path, "--coordinator-key", offer.coordinator_key]
+        arguments = (
+            ["worker"]
+            if relay is None
+            else ["relay", *(f"{ProcessOptions.flag(name)}={value}" for name, value in relay if value is not None)]
+        )
+        arguments += ["--coordinator", job.hub.url + offer.path, "--coordinator-key", offer.coordinator_key]
         arguments += ["--site", settings.site, "--site-key", str(settings.key.absolute()), "--index", str(index)]
         arguments += ["--job", offer.name, "--entrypoint", offer.entrypoint, "--policy", str(folder / "policy.json")]
         arguments += ["--state-dir", str(folder / STATE)]

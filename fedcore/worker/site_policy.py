@@ -10,12 +10,13 @@ import json
 from dataclasses import replace
 from datetime import UTC, datetime
 from fnmatch import fnmatchcase
-from pathlib import Path  # noqa: TC003 - pydantic reads the annotations
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
 import yaml
-from pydantic import AfterValidator, Field, ValidationError
+from pydantic import AfterValidator, Field, ValidationError, model_validator
 
+from fedcore.options import is_loopback
 from fedcore.privacy import DEFAULT_DELTA, LEAST_DELTA, MOST_DELTA
 from fedcore.strict_model import Model
 from fedcore.tasks.entrypoint import code_sha256
@@ -74,6 +75,32 @@ class PrivacyCeiling(Model):
     """Delta at which it holds."""
 
 
+class Relay(Model):
+    """Devices that train in place of the site's worker. Each field is the option of ``fedcore relay`` with that name, and has its default.
+
+    Relative paths start at the policy file.
+    """
+
+    devices: int = Field(ge=1, le=1000)
+    host: str | None = None
+    port: int | None = Field(None, ge=1, le=65535)
+    token_key: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    quorum_percent: int | None = Field(None, ge=1, le=100)
+    grace_seconds: int | None = Field(None, ge=0, le=600)
+    max_norm: float | None = Field(None, gt=0)
+    max_samples: int | None = Field(None, ge=1, lt=2**29)
+
+    @model_validator(mode="after")
+    def _serves_no_strangers(self) -> Self:
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ValueError("tlsCert and tlsKey must be given together")
+        if None in {self.token_key, self.tls_cert} and not is_loopback(self.host or ""):
+            raise ValueError("other machines can reach the relay: give tokenKey, tlsCert and tlsKey, or host: 127.0.0.1")
+        return self
+
+
 class JobRule(Model):
     """What some jobs may do."""
 
@@ -99,6 +126,8 @@ class JobRule(Model):
     """Scale the difference between an update and its base down to this L2 norm if it is longer (docs/odd-workers.md)."""
     privacy: PrivacyCeiling | None = None
     """Train only with differential privacy, and only up to this ceiling (docs/differential-privacy.md)."""
+    relay: Relay | None = None
+    """Let ``fedcore site run`` start a relay for the site's devices instead of a worker (docs/relays.md)."""
     job_privacy: PrivacyPlan | None = None
     """The job's own privacy budget, exactly. ``fedcore site run`` sets it for its workers, to what was offered."""
 
@@ -136,7 +165,18 @@ class JobRule(Model):
         """Return what a job asks for and is not allowed."""
         work = self.check_work(offer.epochs, offer.rounds) + self.check_privacy(offer.privacy)
         clear = ["its updates would not be masked"] if self.secure_aggregation is not None and not offer.masked else []
-        return self.check_code(offer.entrypoint, installed) + self.check_parameters(offer.parameters) + work + clear
+        relay = [] if self.relay is None else _check_relay(offer)
+        return self.check_code(offer.entrypoint, installed) + self.check_parameters(offer.parameters) + work + clear + relay
+
+
+def _check_relay(offer: Offer) -> list[str]:
+    """Return why a relay cannot take part in a job."""
+    problems = {
+        f"it has {len(offer.indexes)} places for the site, and a relay takes one": len(offer.indexes) > 1,
+        f"a relay cannot take part in {offer.algorithm}": offer.algorithm in {"sum", "concat"},
+        "a relay cannot train with differential privacy": offer.privacy is not None,
+    }
+    return [problem for problem, found in problems.items() if found]
 
 
 class Reveal(Model):
@@ -205,7 +245,9 @@ def _located(policy: SitePolicy, folder: Path) -> SitePolicy:
     def located_rule(rule: JobRule) -> JobRule:
         data = rule.data.model_copy(update={"path": located(rule.data.path)})
         privacy = None if rule.privacy is None else rule.privacy.model_copy(update={"ledger": located(rule.privacy.ledger)})
-        return rule.model_copy(update={"data": data, "roster": located(rule.roster), "privacy": privacy})
+        files = {name: located(value) for name, value in rule.relay or () if isinstance(value, Path)}
+        relay = None if rule.relay is None else rule.relay.model_copy(update=files)
+        return rule.model_copy(update={"data": data, "roster": located(rule.roster), "privacy": privacy, "relay": relay})
 
     jobs = tuple(map(located_rule, policy.jobs))
     return policy.model_copy(update={"jobs": jobs, "audit": located(policy.audit)})

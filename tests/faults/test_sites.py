@@ -14,7 +14,9 @@ from pathlib import Path
 import pytest
 
 from fedcore.engine.engine import SITE_REMOVED
+from fedcore.local.ports import reserve
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
+from support.tls import certificate_files
 
 pytestmark = pytest.mark.timeout(300)  # each test starts up to five processes
 SUPPORT = Path(__file__).parents[1] / "support"
@@ -76,7 +78,14 @@ def study(tmp_path):
 
         def worker(self, site, index, *more, key=None):
             identity = ["--site", site, "--site-key", f"{key or site}.key", "--coordinator-key", self.public]
-            words = ["--coordinator", self.coordinator.url, "--index", str(index), "--entrypoint", "drift_task:task", *identity, *more]
+            return self._start(self.coordinator.url, index, *identity, *more)
+
+        def device(self, url, index, *more):
+            (tmp_path / f"device-{index}.token").write_text(self.fedcore("token", "devices.key", str(index)).stdout)
+            return self._start(url, index, "--token-file", f"device-{index}.token", *more)
+
+        def _start(self, url, index, *more):
+            words = ["--coordinator", url, "--index", str(index), "--entrypoint", "drift_task:task", *more]
             process = subprocess.Popen(
                 [sys.executable, "-m", "fedcore.cli.main", "worker", "--job-dir", str(SUPPORT), *words],
                 cwd=tmp_path, stderr=subprocess.PIPE, text=True,
@@ -84,10 +93,10 @@ def study(tmp_path):
             started.append(process)
             return process
 
-        def site(self, name, approval="none", *, state=None, python_path=""):
+        def site(self, name, approval="none", *, state=None, python_path="", relay=""):
             """Start ``fedcore site run``, whose files lie in a folder with the name of the site."""
             state = state or name
-            policy = POLICY.format(approval=approval, epochs=5, metrics="loss")
+            policy = POLICY.format(approval=approval, epochs=5, metrics="loss").replace("    limits:", f"{relay}    limits:")
             (tmp_path / f"{name}.yaml").write_text(policy.replace("audit.jsonl", f"{name}.jsonl"))
             hub = ["--hub", self.coordinator.url, "--hub-key", self.public]
             words = ["site", "run", *hub, "--key", f"{name}.key", "--policy", f"{name}.yaml", "--state-dir", state]
@@ -215,6 +224,25 @@ def test_three_sites_mask_their_updates_without_asking(study, tmp_path):
     assert {(one["bytes"], one["train_loss"]) for one in study.coordinator.events("update")} == {(10 * 5, None)}
     assert [one["train_loss"] for one in study.coordinator.events("round_closed")] == pytest.approx([1, 1 / 2, 1 / 3])
     assert {line["report"]["train_loss"] for line in audit(tmp_path, "sent") if line.get("round")} == {1, 1 / 2, 1 / 3}
+
+
+def test_the_devices_of_a_site_train_behind_its_relay_within_its_policy(study, tmp_path, request):
+    files, port = certificate_files(tmp_path / "tls"), reserve(None, 18471)
+    request.addfinalizer(port.release)
+    relay = {"devices": 3, "quorumPercent": 100, "host": "127.0.0.1", "port": port.port, "tokenKey": "devices.key"}
+    relay |= {"tlsCert": "tls/cert.pem", "tlsKey": "tls/key.pem"}
+    for index in range(3):
+        study.device(f"https://localhost:{port.port}", index, "--ca-file", str(files.ca))
+    study.site("hospital", relay=f"    relay: {json.dumps(relay)}\n")
+    study.worker("bank", 1)
+    assert study.coordinator.process.wait(timeout=120) == 0
+    assert [one["samples"] for one in study.coordinator.events("update") if one["worker"] == "worker-0"] == [100 + 101 + 102] * 3
+    until(lambda: study.offered("hospital")["state"] == "ended")
+    kept = tmp_path / "hospital" / study.offered("hospital")["id"] / "model.safetensors"
+    assert kept.read_bytes() == (tmp_path / "run/model.safetensors").read_bytes()
+    sent = [line for line in audit(tmp_path, "sent") if line.get("round")]
+    assert [line["round"] for line in sent] == [1, 2, 3], "one update in a round leaves the site"
+    assert {name for line in audit(tmp_path, "sent") for name in line["report"].get("metrics", ())} == {"loss"}
 
 
 def test_a_site_trains_after_its_approval_until_the_code_changes(study, tmp_path):

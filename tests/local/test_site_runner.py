@@ -91,3 +91,21 @@ def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took
     runner._take_answer(hub, ((OFFER.model_copy(update={"phase": "Succeeded"}),), ""))
     reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/report.json")]
     assert [(one["result"], one["model"]) for one in reports] == [("the job has ended: Succeeded", None)] * took_part
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ({}, ""),
+        ({"indexes": (0, 1)}, "it has 2 places for the site, and a relay takes one"),
+        ({"algorithm": "sum"}, "a relay cannot take part in sum"),
+    ],
+)
+def test_a_job_that_a_relay_cannot_serve_is_refused(change, why):
+    rules = policy(approval="none", relay={"devices": 2, "host": "127.0.0.1"})
+    assert decide(rules, OFFER.model_copy(update=change), CODE, None, started=0.0, deviated=0.0).why == why
+
+
+def test_a_relay_that_strangers_could_use_makes_the_policy_invalid():
+    with pytest.raises(ValueError, match="other machines can reach the relay: give tokenKey, tlsCert and tlsKey"):
+        policy(relay={"devices": 2, "tokenKey": "devices.key"})
