@@ -43,7 +43,7 @@ def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | N
             if flower is not None:
                 command = [flower, "-I", Path(__file__).with_name("flower_masks.py"), workers, layout.data_bytes // 4]
                 theirs.append(json.loads(subprocess.check_output(list(map(str, command)), timeout=900)))
-        found[f"fixed{width}"] = {**spread("masks_s", hide, 2), **spread("words_s", encode, 2), "bytes_ratio": body.nbytes / len(base)}
+        found[f"fixed{width}"] = {**spread("masks_s", hide), **spread("words_s", encode), "bytes_ratio": body.nbytes / len(base)}
         if theirs:
             control = [one["seconds"] for one in theirs]
             found[f"fixed{width}"] |= {

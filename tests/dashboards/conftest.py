@@ -29,6 +29,7 @@ def server(tmp_path_factory):
         {"job_name": "rarely", "scrape_interval": f"{RARELY_SECONDS}s", "static_configs": [target(rarely)]},
     ]
     with serve(tmp_path_factory.mktemp("prometheus"), jobs, [RULES]) as prometheus:
+        prometheus.wait_for("its first scrape", lambda server: server.query('up{job="often"}'))  # it takes up its targets after 5 s
         yield prometheus, often, rarely
 
 

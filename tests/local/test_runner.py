@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from fedcore.launcher import Launcher
 from fedcore.local.runner import Plan, _Runner
 from fedcore.report.run_directory import open_run_directory
 from fedcore.spec.loading import load_job
@@ -34,7 +35,7 @@ def runner(tmp_path):
     (tmp_path / "job.yaml").write_text(JOB)
     job = load_job(tmp_path / "job.yaml")
     directory = open_run_directory(job, tmp_path / "run", tmp_path)
-    made = _Runner(Plan(job, None, directory, 1, 2), View())
+    made = _Runner(Plan(job, None, directory, 1, 2), View(), Launcher())
     yield made
     made.close()
     directory.close()

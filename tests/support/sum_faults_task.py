@@ -26,7 +26,9 @@ def task(context):
             with suppress(FileExistsError):
                 Path(__file__).with_name(f"{victim}-{step}.killed").touch(exist_ok=False)
                 own = psutil.Process()
-                (own if victim == "worker" else next(one for one in own.parent().children() if victim in " ".join(one.cmdline()).split())).kill()
+                (
+                    own if victim == "worker" else next(one for one in own.parent().children() if victim in " ".join(one.cmdline()).split())
+                ).kill()
         add_up(loop, order)
 
     WorkerLoop._add_up = strike_first
