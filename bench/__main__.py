@@ -97,7 +97,8 @@ def parser() -> argparse.ArgumentParser:
 
     transports = benches.add_parser("bytes", help="bytes and accuracy with each way to send updates, relative to complete weights")
     transports.add_argument("--transports", nargs="+", default=["bfloat16", "int8"], help="values of spec.transport.upload (bfloat16 int8)")
-    transports.add_argument("--rounds", type=int, default=10, help="number of rounds of each run (10)")
+    transports.add_argument("--rounds", type=int, default=50, help="number of rounds of each run (50)")
+    transports.add_argument("--downloads", action="store_true", help="compress them too, in a job of 4 workers instead of 10 of 100")
     transports.add_argument("--seeds", type=int, default=3, help="number of runs with each (3)")
 
     optimizers = benches.add_parser("optimizers", help="accuracy of FedAvg, FedAvgM and FedAdam on unequal data")
@@ -165,7 +166,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
 
             return measure_privacy(given.seeds) if given.bench == "privacy" else measure_audit(given.epsilon, given.trials)
         case "bytes":
-            return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds)
+            return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds, downloads=given.downloads)
         case "optimizers":
             return measure_optimizers(given.rounds)
         case "simulate":

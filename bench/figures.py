@@ -41,6 +41,16 @@ def spread(name: str, values: Sequence[float], digits: int = 4) -> dict[str, flo
     }
 
 
+def family_mb(parent: int) -> float:
+    """Return the memory of a process and its children. A page that several processes share counts in parts for each (PSS)."""
+    try:
+        pids = [parent, *map(int, Path(f"/proc/{parent}/task/{parent}/children").read_text("ascii").split())]
+        texts = [Path(f"/proc/{pid}/smaps_rollup").read_text("ascii") for pid in pids]
+    except OSError:
+        return 0.0  # one has just ended
+    return sum(int(line.split()[1]) for text in texts for line in text.splitlines() if line.startswith("Pss:")) * 1024 / 1e6
+
+
 def machine() -> dict[str, Any]:
     """Describe the machine and the versions."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30

@@ -11,7 +11,7 @@ from statistics import mean
 from typing import Any
 
 from bench.figures import machine, spread, tell
-from bench.transports import train_example
+from bench.transports import UNEQUAL, train_example
 from fedcore.events import VersionEvaluated
 
 _CLIENT_RATES = (0.03, 0.1, 0.3)
@@ -20,7 +20,6 @@ _OPTIMIZERS: dict[str, tuple[dict[str, object], tuple[float, ...]]] = {
     "fedavgm": ({"algorithm": "fedavgm"}, (0.3, 1, 3)),
     "fedadam": ({"algorithm": "fedadam"}, (0.003, 0.01, 0.03)),
 }
-_JOB = {"workers.replicas": 100, "quorum.workersPerRound": 10, "task.parameters.partition": "dirichlet(0.1)"}
 _WINDOW = 10
 """Rounds whose accuracies are averaged: each is measured on the held-out data of ten clients only."""
 
@@ -40,7 +39,7 @@ def _train(name: str, client_rate: float, server_rate: float, seed: int, rounds:
     aggregation = {
         f"aggregation.{path}": value for path, value in (_OPTIMIZERS[name][0] | {"parameters.learningRate": server_rate}).items()
     }
-    fields = _JOB | aggregation | {"task.parameters.learningRate": client_rate, "seed": seed, "rounds": rounds}
+    fields = UNEQUAL | aggregation | {"task.parameters.learningRate": client_rate, "seed": seed, "rounds": rounds}
     events = train_example(fields, "--simulate", may_fail=True)
     found = {event.version: event.metrics.get("accuracy", 0.0) for event in events if isinstance(event, VersionEvaluated)}
     windows = [mean(found.get(last - back, 0.0) for back in range(_WINDOW)) for last in range(_WINDOW, rounds + 1, _WINDOW)]

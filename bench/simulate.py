@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from bench.figures import machine, spread, tell
+from bench.figures import family_mb, machine, spread, tell
 from bench.job import FEDCORE, ROOT
 from fedcore.events import CheckpointWritten, RoundOpened
 from fedcore.report.run_directory import EVENTS, read_events
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 WARM_UP = 3
 """Number of rounds before the measurement, in which PyTorch gets its memory."""
 _IMAGES, _BATCH, _RATE = 12, 4, 0.05
-_LOOK_SECONDS = 0.2
+_LOOK_SECONDS = 2.0
+"""A look at the memory of all processes takes the kernel some milliseconds."""
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -109,7 +110,7 @@ def run_simulation(clients: int, per_round: int, rounds: int) -> dict[str, float
         with (Path(folder) / "out").open("w+") as out:
             process = subprocess.Popen(command, stdout=out, stderr=out, env={**os.environ, "PYTHONPATH": str(ROOT)})
             while process.poll() is None:
-                peak = max(peak, _resident_mb(process.pid))
+                peak = max(peak, family_mb(process.pid))
                 time.sleep(_LOOK_SECONDS)
             if process.returncode:
                 out.seek(0)
@@ -118,17 +119,6 @@ def run_simulation(clients: int, per_round: int, rounds: int) -> dict[str, float
     opened = {event.round: event.time.timestamp() for event in events if isinstance(event, RoundOpened)}
     ended = next(event.time.timestamp() for event in events if isinstance(event, CheckpointWritten) and event.version == WARM_UP + rounds)
     return {"round_s": (ended - opened[WARM_UP + 1]) / rounds, "ready_s": opened[1] - launched, "peak_mb": peak}
-
-
-def _resident_mb(parent: int) -> float:
-    """Return the memory of a process and its children; what they share counts for each."""
-    pages = 0
-    try:
-        for pid in (parent, *map(int, Path(f"/proc/{parent}/task/{parent}/children").read_text("ascii").split())):
-            pages += int(Path(f"/proc/{pid}/statm").read_text("ascii").split()[1])
-    except OSError:
-        return 0.0  # one has just ended
-    return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
 def measure_simulate(clients: int, per_round: int, *, rounds: int, repeats: int) -> dict[str, Any]:

@@ -7,17 +7,27 @@ import subprocess
 import tempfile
 from pathlib import Path
 from statistics import mean, median
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE, ROOT
 from fedcore.events import Event, RoundClosed, RunFinished, UpdateReceived, VersionEvaluated
 from fedcore.report.run_directory import EVENTS, read_events
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
-def measure_transports(transports: list[str], *, rounds: int, seeds: int) -> dict[str, Any]:
-    """Train examples/numpy.yaml with each transport in both directions, and return bytes and accuracy relative to complete weights."""
-    runs = {name: [_train(name, seed, rounds) for seed in range(seeds)] for name in ["weights", *transports]}
+UNEQUAL = {"workers.replicas": 100, "quorum.workersPerRound": 10, "task.parameters.partition": "dirichlet(0.1)"}
+"""Fields of a job in which each round asks 10 of 100 workers, most of whom have few of the digits."""
+
+
+def measure_transports(transports: list[str], *, rounds: int, seeds: int, downloads: bool) -> dict[str, Any]:
+    """Train with each transport, and return bytes and accuracy relative to complete weights.
+
+    The job is `UNEQUAL`, with a process for each worker. With ``downloads`` it is examples/numpy.yaml, and both directions are compressed:
+    a worker can download a step only if it took part in the last round.
+    """
+    runs = {name: [_train(name, seed, rounds, downloads=downloads) for seed in range(seeds)] for name in ["weights", *transports]}
     results: dict[str, Any] = {}
     for name in transports:
         pairs = list(zip(runs[name], runs["weights"], strict=True))
@@ -45,9 +55,11 @@ def train_example(fields: dict[str, Any], *options: str, may_fail: bool = False)
         return list(read_events(Path(folder) / EVENTS))
 
 
-def _train(transport: str, seed: int, rounds: int) -> dict[str, float]:
-    ways = {"transport.upload": transport, "transport.download": "weights" if transport.startswith("fixed") else transport}
-    events = train_example({**ways, "seed": seed, "rounds": rounds, "quorum.percent": 100, "workload.policy": "fixed"})
+def _train(transport: str, seed: int, rounds: int, *, downloads: bool) -> dict[str, float]:
+    job: Mapping[str, object] = {"transport.download": "weights" if transport.startswith("fixed") else transport} if downloads else UNEQUAL
+    events = train_example(
+        {**job, "transport.upload": transport, "seed": seed, "rounds": rounds, "quorum.percent": 100, "workload.policy": "fixed"}
+    )
     found = {
         "up": mean(event.bytes for event in events if isinstance(event, UpdateReceived)),
         "down": next(event.bytes_sent or 0 for event in events if isinstance(event, RunFinished)),
