@@ -405,7 +405,8 @@ class Engine:
                 EndReason.DEADLINE_EXCEEDED, f"the job has run for {self.spec.active_deadline_seconds} s (activeDeadlineSeconds)", now
             )
             return True
-        if self.stage is Stage.STARTING and self.startup_deadline is not None and now >= self.startup_deadline:
+        could_open = self._strong_since is not None and self.members.live_count >= self.required
+        if self.stage is Stage.STARTING and not could_open and self.startup_deadline is not None and now >= self.startup_deadline:
             self._fail(
                 EndReason.STARTUP_DEADLINE_EXCEEDED,
                 f"{self.members.live_count} of {self.required} required workers after {self.spec.startup_deadline_seconds} s"
@@ -580,9 +581,13 @@ class Engine:
             self._record(QuorumRegained(round=self.current_round, lost_s=rounded(before.lost_seconds(now))))
 
     def _opening_at(self, strong_since: float) -> float:
-        """Return when to open the first round without workers that are still starting: after twice the time that the quorum took."""
-        took = strong_since - self._started_at
-        return strong_since + min(max(took, SHORTEST_START_WAIT_SECONDS), LONGEST_START_WAIT_SECONDS)
+        """Return when to open the first round without workers that are still starting: after twice the time that the quorum took.
+
+        Where rounds ask only some, the quorum says little about the others, and the seed's draw needs all: there it waits longest.
+        """
+        took = LONGEST_START_WAIT_SECONDS if self._draws else strong_since - self._started_at
+        wait = min(max(took, SHORTEST_START_WAIT_SECONDS), LONGEST_START_WAIT_SECONDS)
+        return min(strong_since + wait, math.inf if self.startup_deadline is None else self.startup_deadline)
 
     def _note_failure(self, worker: Worker, failure: Failure, now: float) -> None:
         """Note that a worker has failed, and end the job if so many failed alike that it cannot succeed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fedcore.engine import messages as msg
+from fedcore.engine.engine import Stage
 from fedcore.engine.seeds import draw_order
 from fedcore.engine.simulation import deal_all, deal_round
 from fedcore.spec import parse_indexes
@@ -72,3 +73,17 @@ def test_progress_of_a_long_round_is_recorded_from_time_to_time(bottle):
     job.beat(0, 1, done=0.5)
     job.beat(1, 1, done=0.6)
     assert [event["done"] for event in job.events("round_progressed")] == [0.25]
+
+
+@pytest.mark.parametrize(("last_comes", "deadline", "opens_after"), [(True, 600, 20), (False, 600, 30), (False, 10, 10)])
+def test_a_job_that_draws_waits_for_workers_that_are_starting_although_it_has_a_quorum(bottle, last_comes, deadline, opens_after):
+    """Or its first rounds would ask those that start first, and not those that the seed draws."""
+    job = bottle(6, quorum={"percent": 100, "workersPerRound": 2}, startupDeadlineSeconds=deadline)
+    for second in range(opens_after):
+        for index in range(5):
+            job.register(index)
+        assert job.engine.stage is Stage.STARTING, second
+        job.wait(1)
+    if last_comes:
+        job.register(5)
+    assert job.engine.stage is Stage.INIT
