@@ -33,6 +33,7 @@ A block of zeros has low = `NO_EXPONENT` and high = -`NO_EXPONENT`; one with inf
 BLOCK_VALUES = 64
 """Consecutive values of a tensor whose sums share a unit. Of 256 values, more often one is so small that 64 bits are too few for all."""
 NO_EXPONENT = 2047
+_OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
 
 
 class DtypeKind(Enum):
@@ -96,8 +97,7 @@ class Dtype:
 
     def exponents(self, values: int) -> Exponents:
         """Return the exponents of a tensor with so many values, all of them 0."""
-        blocks = -(-values // BLOCK_VALUES)
-        return np.stack([np.full(blocks, NO_EXPONENT, np.int16), np.full(blocks, -NO_EXPONENT, np.int16)])
+        return _OF_ZEROS.repeat(-(-values // BLOCK_VALUES), axis=1)
 
     def include(self, raw: Raw, start: int, exponents: Exponents) -> Exponents:
         """Update a tensor's exponents with values that begin at index ``start``, and return those of their blocks."""

@@ -80,7 +80,7 @@ class MemoryBudget:
         """Return the exponents of all blocks, in the order of the base."""
         indices = checked.layout.indices
         parts = [checked.exponents[indices[tensor.name]] for tensor in self._layout.tensors]
-        return np.concatenate([np.empty((2, 0), np.int16), *parts], axis=1)
+        return parts[0] if len(parts) == 1 else np.concatenate([np.empty((2, 0), np.int16), *parts], axis=1)
 
     def _more_planes(self, exponents: Exponents) -> Exponents:
         """Return how many more planes each block needs than usual."""
@@ -94,4 +94,6 @@ def _planes(exponents: Exponents) -> Exponents:
 
 
 def _union(one: Exponents, other: Exponents) -> Exponents:
-    return np.stack([np.minimum(one[0], other[0]), np.maximum(one[1], other[1])])
+    union = np.minimum(one, other)
+    np.maximum(one[1], other[1], out=union[1])
+    return union

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -60,7 +61,8 @@ class Batches:
         state.seed(self._seed)
         left = self._total
         while left > 0:
-            order = state.permutation(self._samples).astype(np.int64)
-            yield from np.split(order, self._starts[1:])[:left]
+            order = np.arange(self._samples, dtype=np.int64)
+            state.shuffle(order)
+            yield from [order[start:stop] for start, stop in pairwise([*self._starts, self._samples])][:left]
             left -= len(self._starts)
         _SPARE_STATES.append(state)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from itertools import chain, islice
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -213,7 +213,7 @@ class TorchTask:
             if work.private is None
             else self._backward_privately(module, work.private, work.seed)
         )
-        optimizer.zero_grad(set_to_none=True)
+        _drop_gradients(optimizer)
         loss_sum, samples = torch.zeros((), device=self._device), 0
         for done, (count, loss) in enumerate(losses, 1):
             if self._schedule is not None:
@@ -225,18 +225,16 @@ class TorchTask:
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
             optimizer.step()
-            optimizer.zero_grad(set_to_none=True)
+            _drop_gradients(optimizer)
             # The sum stays on the device: reading it would wait for the GPU after each batch.
-            loss_sum += loss * count
+            loss_sum.add_(loss, alpha=count)
             samples += count
             work.report(done / len(batches))
             if work.superseded():
                 break
         mean = float(loss_sum) / samples
         tensors = _tensors(module)
-        # The parameters have the memory of ``weights``, but buffers that of the module, which the next training changes.
-        buffers = {name: np.array(_array(tensors[name])) for name in weights if not isinstance(tensors[name], nn.Parameter)}
-        trained = {name: buffers[name] if name in buffers else _array(tensors[name]) for name in weights}
+        trained = {name: _trained_array(tensors[name], given) for name, given in weights.items()}
         return Trained(trained, self.samples(), mean if math.isfinite(mean) else None)
 
     def _backward(self, module: nn.Module, batches: Iterable[Any], seed: int) -> Iterator[tuple[int, Tensor | float]]:
@@ -393,10 +391,26 @@ def _placeholder(dtype: torch.dtype, shape: torch.Size) -> Tensor:
 def _customises_loading(module: nn.Module) -> bool:
     """Say whether ``load_state_dict`` may do more than copy. If not, it is left out: it takes as long as a tenth of a small batch."""
     return any(
-        any(getattr(type(part), name, None) is not getattr(nn.Module, name, False) for name in ("load_state_dict", "_load_from_state_dict"))
-        or any(getattr(part, f"_load_state_dict_{when}_hooks", True) for when in ("pre", "post"))
+        _overrides_loading(type(part))  # type: ignore[arg-type]  # mypy takes the hash of an instance for that of the class
+        or getattr(part, "_load_state_dict_pre_hooks", True)
+        or getattr(part, "_load_state_dict_post_hooks", True)
         for part in module.modules()
     )
+
+
+@lru_cache(maxsize=256)
+def _overrides_loading(kind: type) -> bool:
+    return any(getattr(kind, name, None) is not getattr(nn.Module, name, False) for name in ("load_state_dict", "_load_from_state_dict"))
+
+
+def _drop_gradients(optimizer: torch.optim.Optimizer) -> None:
+    """Do what ``zero_grad`` does. PyTorch's own spends most of its time on a profiler's records."""
+    if getattr(optimizer.zero_grad, "__func__", None) is not torch.optim.Optimizer.zero_grad:
+        optimizer.zero_grad(set_to_none=True)
+        return
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            parameter.grad = None
 
 
 def _identify(module: Callable[[], nn.Module]) -> object | None:
@@ -507,6 +521,15 @@ def _array(tensor: Tensor) -> NDArray[Any]:
     """Return a tensor as an array, with the same memory if possible."""
     tensor = tensor.detach().cpu()
     return (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy()
+
+
+def _trained_array(tensor: Tensor, given: NDArray[Any]) -> NDArray[Any]:
+    """Return a tensor as an array that the next training does not change; the given one if that was trained in place."""
+    if not isinstance(tensor, nn.Parameter):
+        return np.array(_array(tensor))  # a buffer has memory of the module
+    alike = given.flags.carray and tensor.shape == given.shape and tensor.is_contiguous()
+    in_place = alike and tensor.data_ptr() == torch.from_numpy(given).data_ptr()
+    return given if in_place else _array(tensor)
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:

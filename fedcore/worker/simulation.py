@@ -13,7 +13,7 @@ import os
 from collections import OrderedDict
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.aggregation import (
     BaseVersion,
@@ -37,7 +37,7 @@ from fedcore.worker.heartbeat import Activity
 from fedcore.worker.task_runner import TaskRunner
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from fedcore.aggregation.update_validator import ReadAt
     from fedcore.tasks.task import Context, Task
@@ -49,6 +49,17 @@ if TYPE_CHECKING:
 _MEMORY = Path("/proc/self/statm")
 _KEPT_BYTES = 256 * 2**20
 """By how much the process may grow with the tasks of clients, which are kept in case these are asked again."""
+_GROUP_CLIENTS, _GROUP_BYTES = 16, 4 * 2**20
+"""Most updates that wait to be added, and most memory for them."""
+
+
+class _Result(NamedTuple):
+    """What the task of a client has made of the weights."""
+
+    client: int
+    file: WeightsFile
+    report: UpdateReport
+    most_samples: int
 
 
 class ClientRunner:
@@ -84,27 +95,28 @@ class ClientRunner:
         """Train the clients from the weights in ``file``, and write the sum of their updates to it."""
         sums = _Sums(file, self._sums, self._workspace)
 
-        def train(index: int, runner: TaskRunner, own: WeightsFile) -> UpdateReport | None:
+        def train(index: int, runner: TaskRunner, own: WeightsFile) -> UpdateReport:
             task = order.model_copy(update={"seed": task_seed(self._welcome.seed, index, order.round)})
-            report = runner.train(task, own, Activity(order.round, superseded=activity.superseded))
-            problem = None if activity.superseded.is_set() else sums.add(index, own, report.samples, runner.abilities.samples)
-            if problem is None:
-                return report
-            log_event("update_rejected", round=order.round, client=index, reason=problem)
-            return None
+            return runner.train(task, own, Activity(order.round, superseded=activity.superseded))
 
-        reports = self._each(order, sums.file, train, activity)
+        reports: dict[int, UpdateReport] = {}
+        for index, own, report, most_samples in self._each(order, sums.file, train, activity):
+            if (problem := sums.add(index, own, report.samples, most_samples)) is None:
+                reports[index] = report
+            else:
+                log_event("update_rejected", round=order.round, client=index, reason=problem)
         if not activity.superseded.is_set():
             sums.write(file)
         return _joined(order, reports)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Measure the weights in ``file`` on the held-out data of the clients."""
-        return _joined(order, self._each(order, file, lambda _index, runner, own: runner.evaluate(order, own)))
+        done = self._each(order, file, lambda _index, runner, own: runner.evaluate(order, own))
+        return _joined(order, {index: report for index, _, report, _ in done})
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Give the final weights in ``file`` to the task of each client."""
-        reports = self._each(order, file, lambda _index, runner, own: runner.finish(order, own))
+        reports = {index: report for index, _, report, _ in self._each(order, file, lambda _index, runner, own: runner.finish(order, own))}
         failed = [f"client {index}: {report.declined}" for index, report in reports.items() if report.declined]
         reason = f"{len(failed)} clients failed, the first one was {failed[0]}"[:MAX_REASON_CHARS] if failed else ""
         return _joined(order, reports).model_copy(update={"declined": reason})
@@ -113,26 +125,33 @@ class ClientRunner:
         self,
         order: TaskOrder,
         file: WeightsFile,
-        do: Callable[[int, TaskRunner, WeightsFile], UpdateReport | None],
+        do: Callable[[int, TaskRunner, WeightsFile], UpdateReport],
         activity: Activity | None = None,
-    ) -> dict[int, UpdateReport]:
-        """Call ``do`` for each client of the order, with its task and a copy of the weights, and return the reports that it gives."""
-        reports: dict[int, UpdateReport] = {}
-        indexes, buffer = _parse(order.clients), None
+    ) -> Iterator[_Result]:
+        """Call ``do`` for each client of the order, with its task and a copy of the weights, and yield the results.
+
+        They come in groups, so that the caller handles several in a row. Between two trainings, which displace its code from the
+        processor's caches, that would take several times as long.
+        """
+        indexes = _parse(order.clients)
+        buffers: list[bytearray | None] = [None] * min(max(_GROUP_BYTES // file.body.nbytes, 1), _GROUP_CLIENTS)
+        group: list[_Result] = []
         for done, index in enumerate(indexes, 1):
-            own = file.copy(buffer)
+            own = file.copy(buffers[len(group)])
             try:
-                report = do(index, self._runner(index), own)
+                runner = self._runner(index)
+                group.append(_Result(index, own, do(index, runner, own), runner.abilities.samples))
             except WorkerExitError as error:
                 status = replace(error.status, message=f"client {index}: {error.status.message}")
                 raise WorkerExitError(status) from error.__cause__
-            reports |= {} if report is None else {index: report}
-            buffer = own.take_buffer()
+            del runner  # the next client may need its memory
             if activity is not None:
                 activity.done = done / len(indexes)
                 if activity.superseded.is_set():
-                    break
-        return reports
+                    return
+            if len(group) == len(buffers) or done == len(indexes):
+                yield from group
+                buffers, group = [result.file.take_buffer() for result in group], []
 
     def _runner(self, index: int) -> TaskRunner:
         """Return the task of a client, which is created if it was not kept."""
@@ -219,4 +238,5 @@ def _parse(clients: str) -> list[int]:
 
 def _resident_bytes() -> int:
     """Return the memory that this process uses."""
-    return int(_MEMORY.read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    with _MEMORY.open("rb", buffering=0) as file:
+        return int(file.read(100).split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -71,6 +71,8 @@ class WeightsFile:
 
     def __init__(self, buffer: bytearray, layout: Layout | None = None) -> None:
         self._buffer = buffer
+        self._lent: Weights = {}
+        """The views that `tensors` has returned last."""
         if layout is not None:
             self._layout = layout
             return
@@ -112,6 +114,7 @@ class WeightsFile:
 
         New memory costs half a second per gigabyte, in every round. But a task may have kept the arrays that it was given.
         """
+        self._lent = {}
         try:
             self._buffer.append(self._buffer.pop())  # a bytearray with views on it refuses to be resized
         except BufferError:
@@ -145,7 +148,7 @@ class WeightsFile:
     def replace(self, buffer: bytearray) -> None:
         """Put another complete file in place of this one."""
         other = WeightsFile(buffer)
-        self._buffer, self._layout = other._buffer, other._layout
+        self._buffer, self._layout, self._lent = other._buffer, other._layout, {}
 
     @property
     def body(self) -> memoryview:
@@ -154,7 +157,9 @@ class WeightsFile:
 
     def tensors(self) -> Weights:
         """Return the tensors as writable views of the file; those in bfloat16 as float32 copies."""
-        return {tensor.name: self._array(tensor) for tensor in self._layout.tensors}
+        arrays = {tensor.name: self._array(tensor) for tensor in self._layout.tensors}
+        self._lent = {tensor.name: arrays[tensor.name] for tensor in self._layout.tensors if tensor.dtype != "BF16"}
+        return arrays
 
     def overwrite(self, weights: Weights, *, any_length: bool = False) -> None:
         """Write these values to the file's tensors. With ``any_length``, the first axis of each may have another length than before.
@@ -164,6 +169,10 @@ class WeightsFile:
         WeightsMismatchError
             Names or shapes differ from those of `tensors`, or the values cannot be converted to a dtype. Nothing was written.
         """
+        lent, self._lent = self._lent, {}
+        tensors = self._layout.tensors
+        if len(weights) == len(lent) == len(tensors) and all(_is_unchanged_view(weights.get(t.name), lent[t.name], t) for t in tensors):
+            return  # trained in place
         given = {name: np.asarray(value) for name, value in weights.items()}
         self._check_match(given, any_length=any_length)
         if any(given[tensor.name].shape != tensor.shape for tensor in self._layout.tensors):
@@ -233,6 +242,10 @@ def _safetensors_dtype(name: str, value: Array) -> str:
         if value.dtype == np.dtype(dtype):
             return code
     raise TypeError(f'tensor "{name}" has the dtype {value.dtype}; supported: {", ".join(_NUMPY_DTYPES)}')
+
+
+def _is_unchanged_view(value: object, view: Array, tensor: Tensor) -> bool:
+    return value is view and view.shape == tensor.shape and view.dtype == _NUMPY_DTYPES[tensor.dtype]
 
 
 def _same_memory(value: Array, target: Array) -> bool:
