@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 
 _MAX_LANES = 4
 """Threads that compute at the same time. More gain nothing, because memory is the bottleneck."""
+_WORTH_A_THREAD_BYTES = 2**20
+"""Updates wait until they have so much together, or the round closes: handing one to the thread takes longer than adding a small one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +151,9 @@ class Aggregator:
         (self._late if late else self._waiting).append((upload, update))
         if self._budget is not None:
             self._budget.add(upload.checked)
+        small = upload.size_bytes * len(self._waiting) < _WORTH_A_THREAD_BYTES
+        if small and self._held is None and not self._simulated:
+            return
         if self._merging is None or (self._merging.done() and self._merging.exception() is None):
             self._merging = asyncio.get_running_loop().create_task(self._merge_waiting())
 

@@ -185,6 +185,7 @@ class Runtime:
                 self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
                 self._break(error)
+        self.event_log.mirror()
         try:
             self._arm()
         except Exception as error:  # noqa: BLE001 - as in `handle`
@@ -288,7 +289,7 @@ class Runtime:
             case _:
                 pass
         try:
-            written = self.event_log.append(event)
+            written = self.event_log.append(event, more=not self._broken)
         except OSError as error:
             if self.engine.end is None:
                 asyncio.get_running_loop().call_soon(self._write_failed, error)

@@ -37,8 +37,9 @@ def samples(worker):
 
 
 @pytest.fixture
-def start(tmp_path, bodies):
-    """Open a collector on version 0, which is all zeros, with what it gives back."""
+def start(tmp_path, bodies, monkeypatch):
+    """Open a collector on version 0, which is all zeros, with what it gives back. It takes each update for a large one."""
+    monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 0)
     made = []
 
     def start(name="versions"):
@@ -105,6 +106,25 @@ def test_next_round_starts_from_the_version_just_written(start, upload, updates)
     assert first.stored.version == 1
     mean = load(second.stored.path.read_bytes())
     np.testing.assert_allclose(mean["weight"], updates[2]["weight"], rtol=1e-6, atol=1e-7)
+
+
+def test_small_updates_wait_for_each_other_and_give_the_same_bytes(start, upload, updates, monkeypatch):
+    bodies = [save(tensors) for tensors in updates]
+    expected = asyncio.run(close_round(start("at once")[0], [upload(body) for body in bodies], range(WORKERS)))
+    monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 3 * len(bodies[0]))
+    aggregator, released = start()
+
+    async def add_one_by_one():
+        added = []
+        for worker, body in enumerate(bodies):
+            aggregator.merge(upload(body), f"worker-{worker}", samples(worker), worker)
+            await (aggregator._merging or asyncio.sleep(0))
+            added.append(len(released))
+        return added, await aggregator.close(1, {"version": 1}, lambda: None)
+
+    added, written = asyncio.run(add_one_by_one())
+    assert (added, len(released)) == ([0, 0, 3, 3, 3, 6, 6, 6], WORKERS)
+    assert written.stored.base == expected.stored.base
 
 
 def open_files():

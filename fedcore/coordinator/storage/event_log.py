@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -63,16 +64,18 @@ class EventLog:
         self.resume = before[-1].resume + 1 if before else 0
         self._seq = before[-1].seq + 1 if before else 0
         self._mirror = mirror
+        self._unmirrored = b""
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
         self._file = path.open("ab", buffering=0)
         _remove_incomplete_line(path)
         self._tables = TableFiles(run_dir, before)
 
-    def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None) -> Event:
+    def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None, more: bool = False) -> Event:
         """Append an event and return it with its time and number.
 
-        ``resume`` and ``time`` are given only for events that the previous coordinator could not write because of a crash.
+        ``resume`` and ``time`` are given only for events that the previous coordinator could not write because of a crash. With
+        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several.
 
         Raises
         ------
@@ -92,7 +95,11 @@ class EventLog:
             for row in rows:
                 if row.table == "rounds":
                     self.on_round(row.values)
-        self._mirror_line(line)
+        if len(self._unmirrored) + len(line) > select.PIPE_BUF:  # a pipe takes so much whole or not at all
+            self.mirror()
+        self._unmirrored += line
+        if not more:
+            self.mirror()
         if not isinstance(event, _NOT_LOGGED) and not (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED):
             log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
         return event
@@ -121,13 +128,15 @@ class EventLog:
                     self._file.truncate(os.fstat(self._file.fileno()).st_size - len(line) + len(rest))
             raise
 
-    def _mirror_line(self, line: bytes) -> None:
-        if self._mirror is None:
+    def mirror(self) -> None:
+        """Write the lines that wait for it to the mirror."""
+        lines, self._unmirrored = self._unmirrored, b""
+        if self._mirror is None or not lines:
             return
         try:
-            os.write(self._mirror, line)
+            os.write(self._mirror, lines)
         except BlockingIOError:
-            pass  # the reader is slow; it can find the line in the file
+            pass  # the reader is slow; it can find the lines in the file
         except OSError:
             self._mirror = None
 
