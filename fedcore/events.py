@@ -34,7 +34,7 @@ _NO_TIME = datetime.fromtimestamp(0, UTC)
 class Event(BaseModel):
     """What all events have in common. An event gets its time, number and resume count when it is written or shown."""
 
-    model_config = ConfigDict(frozen=True, extra="ignore", use_attribute_docstrings=True)
+    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)  # a process uses few of the events, and should start quickly
 
     omitted_if_none: ClassVar[frozenset[str]] = frozenset()
     """Keys that are left out, and not null, when they are unknown."""
@@ -423,7 +423,7 @@ LogEvent: TypeAlias = (
 )
 """Everything that events.jsonl may hold."""
 
-_LOG_EVENT: TypeAdapter[LogEvent] = TypeAdapter(Annotated[LogEvent, Field(discriminator="event")])
+_LOG_EVENT: TypeAdapter[LogEvent] = TypeAdapter(Annotated[LogEvent, Field(discriminator="event")], config=ConfigDict(defer_build=True))
 _NOT_AN_EVENT = {"json_invalid", "union_tag_invalid", "union_tag_not_found", "dict_type", "model_attributes_type"}
 
 

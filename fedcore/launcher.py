@@ -12,15 +12,17 @@ import gc
 import importlib
 import io
 import os
+import pkgutil
 import signal
 import subprocess
 import sys
 import traceback
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, MutableMapping, Sequence
+    from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS")
 _LIBRARIES = {"torch": ("torch", "torch._dynamo"), "torchvision": ("torchvision",)}
@@ -33,6 +35,17 @@ def limit_threads(environment: MutableMapping[str, str]) -> None:
     """Let numerical libraries use one thread, unless the user has chosen: workers share the cores. They read it when they are imported."""
     for variable in _THREAD_VARIABLES:
         environment.setdefault(variable, "1")
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """Keep the garbage collector from what is imported in the block. It stays anyway, and the search takes a tenth of the time."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 class Child(Protocol):
@@ -70,11 +83,16 @@ class Launcher:
 
     def __init__(self, *, fork: bool = False) -> None:
         self._fork = fork
+        self._own: set[str] = set()
+
+    def keep_visible(self, folder: Path) -> None:
+        """Do not fork once this process has imported a module with the name of one in this folder, which it would hide."""
+        self._own |= {module.name for module in pkgutil.iter_modules([folder])} - {"fedcore"}
 
     @property
     def forks(self) -> bool:
         """Whether the next process will be a fork. Another thread might hold a lock, which nothing would release there."""
-        return self._fork and len(list(Path("/proc/self/task").iterdir())) == 1
+        return self._fork and self._own.isdisjoint(sys.modules) and len(list(Path("/proc/self/task").iterdir())) == 1
 
     @property
     def shareable(self) -> list[str]:
@@ -90,7 +108,8 @@ class Launcher:
         try:
             for module in (module for name in names for module in _LIBRARIES.get(name, (name,))):
                 if self.forks:
-                    importlib.import_module(module)
+                    with importing():
+                        importlib.import_module(module)
         except Exception:  # noqa: BLE001 - a broken installation raises anything
             self._fork = False
 
@@ -163,14 +182,13 @@ def _leave_parent(command: Command) -> None:
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    os.dup2(os.open(os.devnull, os.O_RDONLY) if command.stdin is None else command.stdin, 0)
-    for number in (1, 2):
-        os.dup2(command.output, number)
+    stdin = os.open(os.devnull, os.O_RDONLY) if command.stdin is None else command.stdin
+    for number, source in enumerate([os.dup(source) for source in (stdin, command.output, command.output)]):  # one may have been 0
+        os.dup2(source, number)
     for number in {int(entry.name) for entry in Path("/proc/self/fd").iterdir()} - {0, 1, 2, *command.descriptors}:
         os.closerange(number, number + 1)  # no error for the one with which they were listed
-    sys.stdout, sys.stderr = (
-        io.TextIOWrapper(io.FileIO(number, "w", closefd=False), errors="backslashreplace", write_through=True) for number in (1, 2)
-    )
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        _open_stream(number, name)
     sys.argv = ["fedcore", *command.arguments]
     setproctitle(" ".join(sys.argv))  # first: it finds its memory by the first variable of the environment
     os.environ.clear()
@@ -182,3 +200,15 @@ def _leave_parent(command: Command) -> None:
         random.seed()
     if (torch := sys.modules.get("torch")) is not None:
         torch.default_generator.seed()
+
+
+def _open_stream(number: int, name: str) -> None:
+    """Give `sys` a standard stream without a buffer. The parent's may be missing, or lead to its view."""
+    mode = "w" if number else "r"
+    file = io.FileIO(number, mode, closefd=False)
+    file.name = f"<{name}>"
+    encoding = getattr(sys.__stderr__, "encoding", None)
+    stream = io.TextIOWrapper(file if number else io.BufferedReader(file), encoding, "backslashreplace", write_through=True)
+    stream.mode = mode  # type: ignore[misc]
+    for attribute in (name, f"__{name}__"):
+        setattr(sys, attribute, stream)

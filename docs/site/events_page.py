@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 from datetime import datetime
 from enum import StrEnum
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, get_args
 
 from fedcore.events import Event, LogEvent
@@ -33,8 +36,20 @@ def page() -> str:
 
 def _table(kind: type[Event], keys: Iterable[str]) -> list[str]:
     fields = [(key, kind.model_fields[key]) for key in keys]
-    rows = [f"| `{key}` | {_type_name(field.annotation)} | {_one_line(field.description)} |" for key, field in fields]
+    meanings = _field_docstrings(kind)
+    rows = [f"| `{key}` | {_type_name(field.annotation)} | {_one_line(meanings.get(key))} |" for key, field in fields]
     return ["| key | type | meaning |", "|---|---|---|", *rows]
+
+
+def _field_docstrings(kind: type[Event]) -> dict[str, str]:
+    """Read them from the source. Pydantic could do that, but in every process that imports the events."""
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    found = {}
+    for field, following in pairwise(definition.body):
+        match field, following:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                found[name] = text
+    return found
 
 
 def _type_name(annotation: Any) -> str:

@@ -168,20 +168,20 @@ def run(
         raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
     if log_format not in {"text", "json"}:
         raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
-    from fedcore.launcher import limit_threads
+    from fedcore.launcher import importing, limit_threads
 
     limit_threads(os.environ)  # before numpy is imported: the workers may be forks of this process
-    from fedcore.local.fault_injection import parse_kill, parse_slow
+    with importing():
+        from fedcore.cli.run import RunOptions
+        from fedcore.cli.run import run as run_now
+        from fedcore.local.fault_injection import parse_kill, parse_slow
+        from fedcore.report.trackers import split_names
 
     kills, slows = _parsed("--kill", parse_kill, kill), _parsed("--slow", parse_slow, slow)
     overrides = _parsed("--set", _assignment, assignments)
     for path, value in (("spec.workers.replicas", workers), ("spec.rounds", rounds), ("spec.seed", seed)):
         if value is not None:
             overrides.append((path, str(value)))
-
-    from fedcore.cli.run import RunOptions
-    from fedcore.cli.run import run as run_now
-    from fedcore.report.trackers import split_names
 
     if job is None and Path("job.yaml").is_file():
         job = Path("job.yaml")

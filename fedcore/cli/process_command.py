@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import typer
 
 from fedcore.cli.hints import HintingCommand
+from fedcore.launcher import importing, limit_threads
 from fedcore.options import InvalidOptionsError, ProcessOptions
 
 if TYPE_CHECKING:
@@ -24,8 +25,10 @@ def coordinator_app() -> typer.Typer:
     from fedcore.coordinator.config import CoordinatorOptions
 
     def start(options: CoordinatorOptions) -> int:
-        from fedcore.cli.live_page import LivePage
-        from fedcore.coordinator.main import run
+        limit_threads(os.environ)  # its sums have threads of their own
+        with importing():
+            from fedcore.cli.live_page import LivePage
+            from fedcore.coordinator.main import run
 
         return run(options, LivePage)
 

@@ -124,6 +124,8 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
             print(f"No job file given. Running the example: handwritten digits with {kind}.", file=sys.stderr)
     path = find_job_file(path)
     job_dir = None if shipped else path.resolve().parent
+    if job_dir is not None:
+        launcher.keep_visible(job_dir)
     job = _load(path, job_dir, options, launcher)
     wrong_faults = problems(options.kills, options.slows, job.spec.workers.replicas, job.spec.rounds)
     if wrong_faults:

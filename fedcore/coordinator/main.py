@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import gc
 import json
 import os
 import resource
@@ -80,7 +79,6 @@ _CHECK_SECONDS = 1.0
 def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
     """Coordinate one job until its end, and return the exit code. ``make_view`` returns the view for browsers, if there shall be one."""
     raise_file_limit()
-    gc.freeze()  # what was imported stays, and need not be searched for garbage, nor at the exit
     try:
         certificate = read_certificate(options.tls_cert, options.tls_key)
     except StartupError as error:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import gc
 import os
 from typing import TYPE_CHECKING
 
-from fedcore.launcher import limit_threads
+from fedcore.launcher import importing, limit_threads
 from fedcore.log import log_event
 from fedcore.worker.exit_status import ExitReason, ExitStatus, write_termination
 from fedcore.worker.observer import Observer
@@ -23,9 +22,8 @@ def run(options: WorkerOptions, devices: Devices | None = None) -> int:
     signals = SignalHandler(options.drain_seconds)
     signals.install(options.lifeline_fd)
     limit_threads(os.environ)
-    from fedcore.worker.worker import WorkerLoop
-
-    gc.freeze()  # what was imported stays, and need not be searched for garbage, nor at the exit
+    with importing():
+        from fedcore.worker.worker import WorkerLoop
     observer = Observer()
     if options.metrics_port is not None:
         from fedcore.worker.metrics import WorkerMetrics

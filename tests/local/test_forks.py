@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 
 import pytest
 
 from fedcore.launcher import _GPUS
+from fedcore.local.processes import COMMAND
 
 PROBE = """
 import atexit, json, os, random, signal, sys, threading
@@ -34,6 +36,8 @@ def task(context):
         "title": open("/proc/self/cmdline").read().replace("\\0", " "),
         "same": {
             "stdin": sys.stdin.read(),
+            "streams": [(one.name, one.mode, one.encoding) for one in (sys.stdin, sys.stdout, sys.stderr)],
+            "redirected": sys.stdout is not sys.__stdout__,
             "own group": os.getpgrp() == os.getpid(),
             "blocked": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
             "variables": sorted(name for name in os.environ if name.startswith(("FEDCORE", "OMP", "PYTHON"))),
@@ -91,3 +95,15 @@ def test_a_library_that_cannot_be_imported_is_named_by_the_check(runs):
     done = runs.run()
     assert done.exit_code == 2
     assert "raised OSError: libcudnn.so is missing" in done.stderr
+
+
+def test_a_module_beside_the_job_is_not_hidden_by_one_that_the_runner_has_imported(runs):
+    (runs.folder / "statistics.py").write_text("from steps_task import task\n")
+    done = runs.run("--rounds=1", "--workers=1", "--set=spec.task.entrypoint=statistics:task")
+    assert done.exit_code == 0, done.stderr
+
+
+def test_a_run_needs_no_stdin(runs):
+    command = ["sh", "-c", 'exec "$@" <&-', "sh", *COMMAND, "run", "job.yaml", "--rounds=1", "--workers=1", "--no-report"]
+    done = subprocess.run(command, cwd=runs.folder, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 0, done.stderr
