@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 UNEQUAL = {"workers.replicas": 100, "quorum.workersPerRound": 10, "task.parameters.partition": "dirichlet(0.1)"}
 """Fields of a job in which each round asks 10 of 100 workers, most of whom have few of the digits."""
+_FEDAVG = {"aggregation.algorithm": "fedavgm", "aggregation.parameters.momentum": 0, "aggregation.parameters.learningRate": 0.3}
+"""FedAvg with the rate that `bench.optimizers` finds best for it."""
 
 
 def measure_transports(transports: list[str], *, rounds: int, seeds: int, downloads: bool) -> dict[str, Any]:
@@ -56,7 +58,9 @@ def train_example(fields: dict[str, Any], *options: str, may_fail: bool = False)
 
 
 def _train(transport: str, seed: int, rounds: int, *, downloads: bool) -> dict[str, float]:
-    job: Mapping[str, object] = {"transport.download": "weights" if transport.startswith("fixed") else transport} if downloads else UNEQUAL
+    job: Mapping[str, object] = (
+        {"transport.download": "weights" if transport.startswith("fixed") else transport} if downloads else UNEQUAL | _FEDAVG
+    )
     events = train_example(
         {**job, "transport.upload": transport, "seed": seed, "rounds": rounds, "quorum.percent": 100, "workload.policy": "fixed"}
     )
