@@ -4,6 +4,8 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 EXAMPLES  := $(VENV)/examples
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
+# One more than there are cores, and at most 4: many tests wait for a process or a deadline.
+TEST_PROCESSES ?= $(shell cores=$$(nproc); echo $$((cores < 3 ? cores + 1 : 4)))
 # Sources of packages come from the user's own pip or uv configuration; versions and hashes are those of requirements.lock.
 INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --constraint requirements.lock --editable
 PROGRESS := $(subst --quiet ,,$(INSTALL))
@@ -40,7 +42,7 @@ numpy: $(VENV)/.base ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
 test: lint types imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
-	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses auto --maxprocesses 4 --dist loadfile --max-worker-restart 0
+	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses $(TEST_PROCESSES) --dist loadfile --max-worker-restart 0
 	@$(if $(CI),$(MAKE) --no-print-directory e2e,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes

@@ -87,12 +87,14 @@ def test_scrape_shows_few_of_many_workers():
     assert row["plain_ms"] > 0
 
 
+@pytest.mark.long
 def test_start():
     found = bench("start", "--workers", 2, "--repeats", 1)
     assert found["start_s"] > 0
     assert found["ratio"] > 0
 
 
+@pytest.mark.long
 def test_soak_says_what_grew():
     found = bench("memory", "--workers", 2, "--minutes", 0.1)
     assert found["rounds"] > 3

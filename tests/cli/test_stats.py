@@ -38,7 +38,7 @@ def collected(tmp_path):
     return coordinator.run_dir
 
 
-def test_a_job_collects_what_each_site_would_tell(collected, tmp_path):
+def test_a_job_collects_what_each_site_would_tell_and_other_runs_have_no_statistics(collected, tmp_path):
     files = [str(TABLES / f"site-{index}.csv") for index in range(2)]
     told = stats(str(collected), "--schema", "schema.json", folder=tmp_path)
     assert (told.returncode, told.stdout) == (0, stats(*files, folder=tmp_path).stdout)
@@ -46,8 +46,6 @@ def test_a_job_collects_what_each_site_would_tell(collected, tmp_path):
     assert json.loads(stats(str(collected), "--json", folder=tmp_path).stdout)["rows"] == [80, 60]
     assert Schema.read(tmp_path / "schema.json").rows == (80, 60)
 
-
-def test_other_runs_have_no_statistics(collected, tmp_path):
     (collected / "model.safetensors").write_bytes(b"\x02\0\0\0\0\0\0\0{}")
     told = stats(str(collected), folder=tmp_path)
     assert (told.returncode, "has no statistics; the job's entrypoint must be" in told.stderr) == (2, True), told.stderr

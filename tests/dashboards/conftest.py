@@ -7,7 +7,7 @@ import pytest
 from support.eventful import JOB, LIMIT_SECONDS, NAME, run_eventfully
 from support.prometheus import serve
 from support.rules import RULES
-from support.runs import Runs
+from support.runs import Runs, hold, release
 from support.watched import Watched, free_port, target
 
 BRIEF = "brief"
@@ -35,11 +35,12 @@ def server(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def brief_start(server, tmp_path_factory):
-    """A job that is scraped rarely, so that it ends between two scrapes. It mostly waits, so it runs beside the other."""
+    """A job that is scraped rarely, so that it ends between two scrapes. It waits for its first scrape beside the other."""
     runs = Runs(tmp_path_factory.mktemp("brief"), job={**JOB, "metadata": {"name": BRIEF}})
     start = time.time()
-    changes = {"spec.rounds": 6, "spec.workers.replicas": 2, "spec.quorum.percent": 100}
-    yield runs, runs.start(changes, "--metrics-port", str(server[2]), "--slow", "worker-0=40"), start
+    changes = {"spec.rounds": 6, "spec.workers.replicas": 2, "spec.quorum.percent": 100, "spec.quorum.roundTimeoutSeconds": 600}
+    held = hold(runs.folder, JOB["spec"]["task"]["entrypoint"], 6)
+    yield runs, runs.start(changes, "--metrics-port", str(server[2]), *held), start
     runs.kill()
 
 
@@ -58,6 +59,8 @@ def watched(server, brief_start, tmp_path_factory):
 def brief(server, brief_start):
     """The brief job, seen to its end."""
     runs, process, start = brief_start
+    server[0].wait_for("a scrape of it", lambda prometheus: prometheus.query(f'fedcore_phase{{federatedjob="{BRIEF}"}}'), LIMIT_SECONDS)
+    release(runs.folder)
     run = runs.finish(process, LIMIT_SECONDS)
     assert run.exit_code == 0, run.stderr
     wait_for_the_end(server[0], BRIEF)

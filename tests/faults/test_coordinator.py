@@ -30,6 +30,8 @@ def test_killed_at_a_random_instant(runs, undisturbed):
     fields, reference = undisturbed
     done = runs.run(fields, "--kill", "coordinator@4")
     assert_as_if_nothing_had_happened(done, reference)
+    assert done.summary["metrics"] == reference.summary["metrics"]
+    assert {int(row["resume"]) for row in done.rounds} == {0, 1}
 
 
 @pytest.mark.long

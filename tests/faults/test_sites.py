@@ -15,6 +15,8 @@ import pytest
 
 from fedcore.engine.engine import SITE_REMOVED
 from fedcore.local.ports import reserve
+from fedcore.sites import Challenger, create_site_key, public_text, read_site_key
+from fedcore.tokens import make_token
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.tls import certificate_files
 
@@ -64,14 +66,16 @@ def study(tmp_path):
 
     class Study:
         def __init__(self):
-            lines = [self.fedcore("site", "init", name).stdout for name in ("hospital", "bank")]
-            entries = lines[0] + lines[1].replace('"0"', '"1"')
-            self.job = JOB + "".join(f"      {line}\n" for line in entries.splitlines())
+            self.job = JOB
+            for index, name in enumerate(("hospital", "bank")):
+                create_site_key(tmp_path / f"{name}.key")
+                public = public_text(read_site_key(tmp_path / f"{name}.key"))
+                self.job += f'      - name: {name}\n        indexes: "{index}"\n        publicKey: {public}\n'
             self.code = tmp_path / "installed"
             self.code.mkdir()
             shutil.copy(SUPPORT / "drift_task.py", self.code)
             self.coordinator = start_coordinator(tmp_path, self.job)
-            self.public = self.fedcore("site", "coordinator", "token.key").stdout.strip()
+            self.public = Challenger(KEY).public
 
         def fedcore(self, *words):
             return subprocess.run([FEDCORE, *words], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
@@ -81,7 +85,8 @@ def study(tmp_path):
             return self._start(self.coordinator.url, index, *identity, *more)
 
         def device(self, url, index, *more):
-            (tmp_path / f"device-{index}.token").write_text(self.fedcore("token", "devices.key", str(index)).stdout)
+            (tmp_path / "devices.key").write_text(KEY[::-1])
+            (tmp_path / f"device-{index}.token").write_text(make_token(KEY[::-1], index, 1))
             return self._start(url, index, "--token-file", f"device-{index}.token", *more)
 
         def _start(self, url, index, *more):
@@ -125,13 +130,6 @@ def study(tmp_path):
         process.kill()
         process.communicate()
     stop_coordinator(made.coordinator)
-
-
-def test_two_organisations_train_one_model_and_exchange_no_secret(study, tmp_path):
-    workers = [study.worker("hospital", 0), study.worker("bank", 1)]
-    assert [worker.wait(timeout=60) for worker in workers] == [0, 0]
-    assert study.coordinator.process.wait(timeout=60) == 0
-    assert json.loads((tmp_path / "run/summary.json").read_text())["phase"] == "Succeeded"
 
 
 def test_nobody_else_gets_the_place_of_a_site(study):
@@ -180,10 +178,13 @@ def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
     assert "epochs" not in study.coordinator.events("worker_left")[0]["reason"]
 
 
-def test_the_audit_log_names_the_weights_that_left_the_site(study, tmp_path):
+def test_two_organisations_train_one_model_and_the_audit_log_names_the_weights_that_left(study, tmp_path):
+    assert study.fedcore("site", "coordinator", "token.key").stdout.strip() == study.public
     (tmp_path / "policy.yaml").write_text(POLICY.format(approval="once", epochs=1, metrics=""))
     workers = [study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study"), study.worker("bank", 1)]
     assert [worker.wait(timeout=60) for worker in workers] == [0, 0]
+    assert study.coordinator.process.wait(timeout=60) == 0
+    assert json.loads((tmp_path / "run/summary.json").read_text())["phase"] == "Succeeded"
     sent = [line for line in map(json.loads, (tmp_path / "audit.jsonl").read_text().splitlines()) if "sha256" in line]
     assert {line["round"] for line in sent} >= {1, 2, 3}
     assert all("metrics" not in line["report"] for line in sent)
@@ -196,9 +197,12 @@ def audit(tmp_path, event):
     return [line for line in map(json.loads, (tmp_path / "hospital.jsonl").read_text().splitlines()) if line["event"] == event]
 
 
-def test_sites_find_their_job_and_keep_its_model(study, tmp_path):
-    sites = [study.site("hospital"), study.site("bank")]
+def test_sites_find_their_job_and_keep_its_model_also_with_a_clock_that_is_ten_minutes_wrong(study, tmp_path):
+    (tmp_path / "clock").mkdir()
+    (tmp_path / "clock/sitecustomize.py").write_text("import time\nright = time.time\ntime.time = lambda: right() - 600\n")
+    sites = [study.site("hospital", python_path=str(tmp_path / "clock")), study.site("bank")]
     assert study.coordinator.process.wait(timeout=60) == 0
+    assert len(study.coordinator.events("round_closed")) == 3
     until(lambda: [study.offered(name)["state"] for name in ("hospital", "bank")] == ["ended", "ended"])
     for index, name in enumerate(("hospital", "bank")):
         folder = tmp_path / name / study.offered(name)["id"]
@@ -321,12 +325,3 @@ def test_the_owner_of_a_key_and_the_organiser_learn_that_somebody_else_uses_it(s
     until(lambda: "another live process" in (tmp_path / "thief.log").read_text())
     until(lambda: "key_used_elsewhere" in (tmp_path / "hospital.log").read_text())
     assert audit(tmp_path, "contested")
-
-
-def test_a_site_whose_clock_is_ten_minutes_wrong_takes_part(study, tmp_path):
-    (tmp_path / "clock").mkdir()
-    (tmp_path / "clock/sitecustomize.py").write_text("import time\nright = time.time\ntime.time = lambda: right() - 600\n")
-    study.site("hospital", python_path=str(tmp_path / "clock"))
-    study.site("bank")
-    assert study.coordinator.process.wait(timeout=60) == 0
-    assert len(study.coordinator.events("round_closed")) == 3

@@ -52,8 +52,9 @@ def test_two_of_eight_restarted_in_the_midst_of_a_round(runs):
     done = runs.run({**EIGHT, **everybody}, *kills(4, 2, 7))
     assert done.exit_code == 0, done.stderr
     assert (done.summary["phase"], done.summary["worker_restarts"], done.summary["coordinator_restarts"]) == ("Succeeded", 2, 0)
-    again = {(e["worker"], e["attempt"]) for e in done.named("worker_registered") if e["kind"] == "restart"}
-    assert again == {("worker-2", 2), ("worker-7", 2)}
+    again = [(e["worker"], e["attempt"]) for e in done.named("worker_registered") if e["kind"] == "restart"]
+    assert sorted(again) == [("worker-2", 2), ("worker-7", 2)]
+    assert (done.summary["rounds_completed"], done.summary["updates"]["accepted"]) == (5, 40)
     assert [row["round"] for row in done.rounds] == [str(number) for number in range(1, 6)]
     done.assert_nothing_counted_twice()
 
@@ -72,22 +73,6 @@ def test_quorum_lost_when_nobody_comes_back_in_time(runs):
     assert done.rounds[1]["outcome"] == "aborted"
     assert done.rounds[1]["deadlines_missed"] == "1"
     assert done.named("quorum_lost")
-
-
-@pytest.mark.timeout(60)
-def test_a_worker_that_can_never_work_ends_the_job_in_its_own_words(runs):
-    done = runs.run(
-        {
-            "spec.task.entrypoint": "drift_task:refusing",
-            "spec.task.parameters.values": "100",
-            "spec.failurePolicy.restartBackoffSeconds": 600,
-        }
-    )
-    assert done.exit_code == 1, done.stderr
-    assert (done.summary["reason"], done.summary["rounds_completed"]) == ("NonRetryableExit", 0)
-    assert "worker-1 cannot take part: spec.task.parameters.values: '100' is not allowed" in done.summary["message"]
-    assert done.summary["worker_restarts"] == 0
-    assert done.summary["duration_s"] < 10
 
 
 def test_a_task_that_fails_on_all_workers_ends_the_job_by_its_line(runs):

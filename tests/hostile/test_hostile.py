@@ -135,21 +135,17 @@ def test_truncated_body_counts_for_nothing(coordinator, unharmed):
     assert coordinator.progress()["accepted"] == 0
 
 
-@pytest.mark.parametrize(
-    ("length", "status"),
-    [
-        pytest.param("Content-Length: -5", 400, id="negative length"),
-        pytest.param("Content-Length: many", 400, id="no number"),
-        pytest.param("X-Nothing: 1", 411, id="no length"),
-        pytest.param("Transfer-Encoding: chunked", 411, id="chunked"),
-        pytest.param("Content-Length: 5\r\nContent-Length: 6", 400, id="two lengths"),
-    ],
-)
 @pytest.mark.parametrize("request_line", ["PUT /v1/uploads/1", "POST /RPC2"])
-def test_lengths_that_say_nothing_are_refused(coordinator, unharmed, request_line, length, status):
-    session = coordinator.workers[0].session
-    head = f"{request_line} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {session}\r\nFedcore-Base: {unharmed}\r\n{length}\r\n\r\n"
-    assert coordinator.raw(head.encode(), b"hello") == status
+def test_lengths_that_say_nothing_are_refused(coordinator, unharmed, request_line):
+    expected = {
+        "Content-Length: -5": 400,
+        "Content-Length: many": 400,
+        "X-Nothing: 1": 411,
+        "Transfer-Encoding: chunked": 411,
+        "Content-Length: 5\r\nContent-Length: 6": 400,
+    }
+    head = f"{request_line} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {coordinator.workers[0].session}\r\nFedcore-Base: {unharmed}\r\n"
+    assert {length: coordinator.raw(f"{head}{length}\r\n\r\n".encode(), b"hello") for length in expected} == expected
 
 
 def test_gzip_bomb_is_refused_unopened(coordinator, unharmed):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.browser import Tab
-from support.runs import hold
+from support.runs import hold, release
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -38,6 +38,8 @@ def test_the_page_names_the_causes_of_faults_the_end_and_where_the_results_are(r
             for theme in ("light", "dark"):
                 tab.picture(Path(os.environ.get("FEDCORE_PICTURES", tmp_path)) / f"live-page-{width}-{theme}.png", width, theme)
         wide = tab.run("document.documentElement.scrollWidth > document.documentElement.clientWidth")
+        tab.wait_for("Failed: QuorumLost after 5 rounds")
+        release(runs.folder)
         ended = tab.wait_for("Failed: QuorumLost after 5 rounds", "The coordinator has ended")
         assert "there were too few workers for longer than quorum.lossGracePeriodSeconds" in ended
         assert "The results are in run, with the report in report.html." in ended

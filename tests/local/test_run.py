@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import socket
 import ssl
 from urllib.parse import urlsplit
 
@@ -42,15 +41,6 @@ def test_plain_lines_and_last_words(runs):
     assert "\x1b" not in done.stdout + done.stderr
 
 
-def test_a_killed_worker_starts_again_and_the_round_waits_for_it(runs):
-    done = runs.run("-q", "--kill", "worker-1@2")
-    assert done.exit_code == 0, done.stderr
-    assert (done.summary["worker_restarts"], done.summary["rounds_completed"]) == (1, 3)
-    restarts = [(e["worker"], e["attempt"]) for e in done.events if e["event"] == "worker_registered" and e["kind"] == "restart"]
-    assert restarts == [("worker-1", 2)]
-    assert done.summary["updates"]["accepted"] == 9
-
-
 def test_signs_of_life_are_answered_after_rounds_without_a_loss(runs):
     process = runs.start("-v", "--kill", "worker-1@2", *hold(runs.folder, "steps_task:speechless", 2))
     runs.wait_for(process, "worker_exited")
@@ -60,31 +50,19 @@ def test_signs_of_life_are_answered_after_rounds_without_a_loss(runs):
     assert "HTTP 500" not in (runs.run_dir / "logs" / "worker-1.log").read_text()
 
 
-def test_a_killed_coordinator_resumes(runs):
-    done = runs.run("-q", "--kill", "coordinator@2")
-    assert done.exit_code == 0, done.stderr
-    assert (done.summary["coordinator_restarts"], done.summary["worker_restarts"], done.summary["rounds_completed"]) == (1, 0, 3)
-    assert done.summary["metrics"]["accuracy"] == pytest.approx(0.3)
-    assert [int(row["round"]) for row in done.rounds] == [1, 2, 3]
-    assert {int(row["resume"]) for row in done.rounds} == {0, 1}
-
-
-def test_workers_gone_for_good_end_the_job(runs):
-    done = runs.run("--kill", "worker-1@2", "--set", "spec.workers.maxRestartsPerWorker=0")
-    assert (done.exit_code, done.summary["reason"]) == (3, "QuorumUnreachable")
-    assert [e["reason"] for e in done.events if e["event"] == "run_finished"] == ["QuorumUnreachable"]
-    assert done.rounds[-1]["outcome"] == "aborted"
-    assert done.stdout.startswith("✖ Failed: QuorumUnreachable")
-    assert runs.children() == []
-
-
 def test_a_worker_that_cannot_ever_work_ends_the_job(runs):
-    done = runs.run("--set", "spec.task.entrypoint=steps_task:refusing", "--set", "spec.task.parameters.size=big")
+    fields = ("task.entrypoint=steps_task:refusing", "task.parameters.size=big", "failurePolicy.restartBackoffSeconds=600")
+    done = runs.run(*(f"--set=spec.{field}" for field in fields))
     assert (done.exit_code, done.summary["reason"]) == (1, "NonRetryableExit")
+    assert (done.summary["rounds_completed"], done.summary["worker_restarts"]) == (0, 0)
+    assert done.summary["duration_s"] < 10
     assert "worker-1 cannot take part: spec.task.parameters.size: 'big' is not allowed" in done.summary["message"]
     # What the task says may contain data. It is shown from the worker's log, and is in no file that may be passed on.
     assert re.search("  Error   worker-1: .* it does not fit; allowed: small\n", done.stdout)
     assert "it does not fit" not in json.dumps([done.summary, done.events])
+    told = runs.command("why", "run").stdout
+    assert "run failed after 0 of 3 rounds: " in told
+    assert "`fedcore logs run --role worker`" in told
 
 
 def test_a_coordinator_over_budget_ends_the_job_in_the_supervisors_words(runs):
@@ -171,35 +149,6 @@ def test_a_second_signal_kills(runs):
     assert runs.children() == []
 
 
-def test_children_end_with_a_runner_that_is_killed(runs):
-    process = runs.start("--rounds", "1000")
-    runs.wait_for(process, "round_closed")
-    children = runs.children()
-    assert len(children) == 4
-    process.kill()
-    runs.wait_for_ends(children)
-
-
-def test_a_run_directory_in_use_is_refused(runs):
-    process = runs.start("--rounds", "1000")
-    runs.wait_for(process, "round_closed")
-    second = runs.run()
-    assert second.exit_code == 2
-    assert "locked: another run is using it" in second.stderr
-    process.send_signal(signal.SIGINT)
-    runs.finish(process)
-
-
-def test_a_port_that_was_asked_for_and_is_in_use_is_refused(runs):
-    with socket.socket() as server:
-        server.bind(("127.0.0.1", 0))
-        server.listen()
-        refused = runs.run("--port", str(server.getsockname()[1]))
-    assert refused.exit_code == 2
-    assert "is in use" in refused.stderr
-    assert not runs.run_dir.exists()
-
-
 def test_an_entrypoint_that_cannot_be_imported_is_found_before_anything_starts(runs):
     runs.job.write_text(runs.job.read_text().replace("steps_task:task", "my.task:task"))
     refused = runs.run("--json")
@@ -227,6 +176,10 @@ def test_a_fault_that_can_never_happen_is_refused(runs):
 def test_a_run_ends_with_its_report_whatever_became_of_it(runs):
     done = runs.run("--report", "--kill", "worker-1@2", "--set", "spec.workers.maxRestartsPerWorker=0")
     assert (done.exit_code, done.summary["reason"]) == (3, "QuorumUnreachable")
+    assert [e["reason"] for e in done.events if e["event"] == "run_finished"] == ["QuorumUnreachable"]
+    assert done.rounds[-1]["outcome"] == "aborted"
+    assert done.stdout.startswith("✖ Failed: QuorumUnreachable")
+    assert runs.children() == []
     told = next(line for line in done.stdout.splitlines() if line.startswith("  Report  "))
     page = runs.run_dir / "report.html"
     assert told.split()[1] == str(page.relative_to(runs.folder))

@@ -6,10 +6,14 @@ from __future__ import annotations
 def test_a_run_is_listed_explained_watched_and_stopped(runs):
     process = runs.start("--rounds", "1000")
     runs.wait_for(process, "round_closed")
+    second = runs.run()
+    assert second.exit_code == 2
+    assert "locked: another run is using it" in second.stderr
     listed = runs.command("list", ".")
     assert listed.stdout.splitlines()[1].split()[:2] == ["run", "Running"]
     told = runs.command("why", "run")
     assert told.stdout.startswith("run is running, and has completed "), told.stderr
+    assert len(runs.children()) == 4
     assert "[worker-1] " in runs.command("logs", "run", "--role", "worker", "--index", "1").stdout
     watching = runs._start("watch", "run")
     runs.wait_for(watching, "round_closed")
@@ -22,13 +26,6 @@ def test_a_run_is_listed_explained_watched_and_stopped(runs):
     assert runs.command("list", ".").stdout.splitlines()[1].split()[1] == "Interrupted"
     assert "Continue it with `fedcore run JOB.yaml --run-dir run`" in runs.command("why", "run").stdout
     assert runs.command("stop", "run").stderr == "run is not running\n"
-
-
-def test_a_failed_run_is_explained_with_what_to_do(runs):
-    runs.run("-q", "--set", "spec.task.entrypoint=steps_task:refusing")
-    told = runs.command("why", "run").stdout
-    assert "run failed after 0 of 3 rounds: " in told
-    assert "`fedcore logs run --role worker`" in told
 
 
 def test_a_missing_run_is_a_clear_error(runs):
