@@ -41,8 +41,10 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 numpy: $(VENV)/.base ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
-test: lint types imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
-	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses $(TEST_PROCESSES) --dist loadfile --max-worker-restart 0
+test: lint imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
+	$(BIN)/mypy & types=$$!; \
+	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses $(TEST_PROCESSES) --dist loadfile --max-worker-restart 0; \
+	tests=$$?; wait $$types || { echo "mypy has found errors; make types shows them again"; exit 1; }; exit $$tests
 	@$(if $(CI),$(MAKE) --no-print-directory e2e,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
