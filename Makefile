@@ -4,8 +4,8 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 EXAMPLES  := $(VENV)/examples
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
-# One more than there are cores, and at most 4: many tests wait for a process or a deadline.
-TEST_PROCESSES ?= $(shell cores=$$(nproc); echo $$((cores < 3 ? cores + 1 : 4)))
+# One more than there are cores, and at most 4: many tests wait for a process or a deadline. With CI, browsers and servers take that one.
+TEST_PROCESSES ?= $(shell wanted=$$(($$(nproc) + $(if $(CI),0,1))); echo $$((wanted < 4 ? wanted : 4)))
 # Sources of packages come from the user's own pip or uv configuration; versions and hashes are those of requirements.lock.
 INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --constraint requirements.lock --editable
 PROGRESS := $(subst --quiet ,,$(INSTALL))

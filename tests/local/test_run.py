@@ -66,10 +66,14 @@ def test_a_worker_that_cannot_ever_work_ends_the_job(runs):
 
 
 def test_a_coordinator_over_budget_ends_the_job_in_the_supervisors_words(runs):
-    done = runs.run("--json", "--kill", "coordinator@2", "--set", "spec.coordinator.maxRestarts=0")
+    held = hold(runs.folder, "steps_task:task", 2)  # or the round may close before the random instant of the kill
+    process = runs.start("--json", "-v", "--kill", "coordinator@2", "--set", "spec.coordinator.maxRestarts=0", *held)
+    runs.wait_for(process, "kill=coordinator")
+    release(runs.folder)
+    done = runs.finish(process)
     assert (done.exit_code, done.summary["reason"]) == (1, "CoordinatorFailed")
     assert (done.events[-1]["event"], done.events[-1]["reason"], done.events[-1]["exit_code"]) == ("run_finished", "CoordinatorFailed", 1)
-    assert [row["outcome"] for row in done.rounds] in (["full", "aborted"], ["full", "full"])
+    assert [row["outcome"] for row in done.rounds] == ["full", "aborted"]
     assert (runs.run_dir / "model.safetensors").is_file()
     assert runs.children() == []
 
