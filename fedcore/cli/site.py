@@ -189,7 +189,7 @@ def _settings(
     from fedcore.local.site_runner import SiteSettings
     from fedcore.sites import read_site_key
     from fedcore.worker.config import check_encrypted
-    from fedcore.worker.site_policy import Hub, read_policy
+    from fedcore.worker.site_policy import HubAddress, read_policy
 
     if key.is_dir():
         found = sorted(key.glob("*.key"))
@@ -201,7 +201,7 @@ def _settings(
     chosen = None
     if hub is not None:
         try:
-            chosen = Hub(url=hub, key=hub_key) if hub_key else hubs.get(hub.rstrip("/"))
+            chosen = HubAddress(url=hub, key=hub_key) if hub_key else hubs.get(hub.rstrip("/"))
         except ValidationError as error:
             raise ValueError(error.errors()[0]["msg"].removeprefix("Value error, ")) from None
         if chosen is None:

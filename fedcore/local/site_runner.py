@@ -38,7 +38,7 @@ from fedcore.worker.client import Client
 from fedcore.worker.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.worker.exit_status import ExitReason, after_stop
 from fedcore.worker.site_identity import prove_identity
-from fedcore.worker.site_policy import REFUSED, Hub, Limits, SitePolicy, read_policy, write_audit
+from fedcore.worker.site_policy import REFUSED, HubAddress, SitePolicy, WorkLimits, read_policy, write_audit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from fedcore.file_fingerprint import Fingerprint
     from fedcore.local.processes import Process
-    from fedcore.worker.site_policy import AuditEvent, JobRule, Relay
+    from fedcore.worker.site_policy import AuditEvent, JobRule, RelaySettings
 
 JOBS = "jobs.json"
 """What is offered, and what became of it; ``fedcore site jobs`` shows it."""
@@ -72,7 +72,7 @@ class SiteSettings:
     """Private key of the site. The file has the name of the site, as ``fedcore site init`` makes it."""
     policy: Path
     state_dir: Path
-    hub: Hub | None = None
+    hub: HubAddress | None = None
     """The only hub to ask; None for all that the policy names."""
     ca_file: Path | None = None
     insecure: bool = False
@@ -92,7 +92,7 @@ class Approval(NamedTuple):
     """Seconds since 1970."""
 
 
-class Decision(NamedTuple):
+class SiteDecision(NamedTuple):
     """What the site makes of a job."""
 
     state: Literal["approved", "refused", "waiting"]
@@ -101,7 +101,7 @@ class Decision(NamedTuple):
     rule: JobRule | None = None
 
 
-def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval | None, *, started: float, deviated: float) -> Decision:
+def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval | None, *, started: float, deviated: float) -> SiteDecision:
     """Decide whether the site takes part in a job.
 
     Parameters
@@ -118,20 +118,20 @@ def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval 
     if not installed:
         problems.append(f"{offer.entrypoint} is not installed")
     if rule is None or problems:
-        return Decision("refused", "; ".join(problems))
+        return SiteDecision("refused", "; ".join(problems))
     if rule.approval == "none" and not deviated:
-        return Decision("approved", rule=rule)
+        return SiteDecision("approved", rule=rule)
     if deviated and (approval is None or approval.at < deviated):
-        return Decision("waiting", "its worker has refused what the coordinator asked for; see the audit log")
+        return SiteDecision("waiting", "its worker has refused what the coordinator asked for; see the audit log")
     if approval is None:
-        return Decision("waiting", "nobody has approved it yet")
+        return SiteDecision("waiting", "nobody has approved it yet")
     if approval.spec_sha256 != offer.spec_sha256:
-        return Decision("waiting", "it asks for something else than was approved")
+        return SiteDecision("waiting", "it asks for something else than was approved")
     if approval.code_sha256 != installed:
-        return Decision("waiting", "the installed code has changed since it was approved")
+        return SiteDecision("waiting", "the installed code has changed since it was approved")
     if rule.approval == "each" and approval.at < started:
-        return Decision("waiting", "it was approved before the last start")
-    return Decision("approved", rule=rule)
+        return SiteDecision("waiting", "it was approved before the last start")
+    return SiteDecision("approved", rule=rule)
 
 
 def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str) -> SitePolicy:
@@ -140,7 +140,7 @@ def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str) -> S
         "name": offer.name,
         "code_sha256": installed,
         "parameters": {name: (value,) for name, value in offer.parameters.items()},
-        "limits": Limits(epochs=offer.epochs, rounds=offer.rounds),
+        "limits": WorkLimits(epochs=offer.epochs, rounds=offer.rounds),
         "secure_aggregation": "required" if offer.masked else None,
         "job_privacy": offer.privacy,
     }
@@ -158,7 +158,7 @@ def read_approvals(state_dir: Path) -> dict[str, Approval]:
 class _HubWatcher(threading.Thread):
     """Asks a hub for the site's jobs, again and again."""
 
-    def __init__(self, hub: Hub, settings: SiteSettings) -> None:
+    def __init__(self, hub: HubAddress, settings: SiteSettings) -> None:
         super().__init__(name="hub", daemon=True)
         self.hub = hub
         self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
@@ -197,7 +197,7 @@ class _Job:
     """A job that was offered."""
 
     id: str
-    hub: Hub
+    hub: HubAddress
     offer: Offer
     installed: str = ""
     """Checksum of the installed code."""
@@ -242,8 +242,8 @@ class SiteRunner:
         if self._lock is None:
             raise ValueError(f"--state-dir: another `fedcore site run` uses {settings.state_dir}")
         self._started = time.time()
-        self._watchers: dict[Hub, _HubWatcher] = {}
-        self._answers: dict[Hub, tuple[tuple[Offer, ...] | None, str]] = {}
+        self._watchers: dict[HubAddress, _HubWatcher] = {}
+        self._answers: dict[HubAddress, tuple[tuple[Offer, ...] | None, str]] = {}
         self._jobs: dict[str, _Job] = {}
         self._written: Any = None
         self._selector = selectors.DefaultSelector()
@@ -305,7 +305,7 @@ class SiteRunner:
 
     # -- hubs ------------------------------------------------------------------------------------------------------------------------------
 
-    def _take_answer(self, hub: Hub, answer: tuple[tuple[Offer, ...] | None, str]) -> None:
+    def _take_answer(self, hub: HubAddress, answer: tuple[tuple[Offer, ...] | None, str]) -> None:
         offers, problem = answer
         before = self._answers.get(hub, (None, ""))
         self._answers[hub] = answer
@@ -347,9 +347,9 @@ class SiteRunner:
         """Decide on a job, and start or stop its workers."""
         policy, offer = self._policy, job.offer
         if policy is None:
-            decision = Decision("refused", "the policy cannot be used")
+            decision = SiteDecision("refused", "the policy cannot be used")
         elif policy.hubs and job.hub not in policy.hubs:
-            decision = Decision("refused", f"the policy does not name the hub {job.hub.url} with this key")
+            decision = SiteDecision("refused", f"the policy does not name the hub {job.hub.url} with this key")
         else:
             decision = decide(policy, offer, job.installed, approval, started=self._started, deviated=job.deviated)
         if decision[:2] != (job.state, job.why):
@@ -376,7 +376,7 @@ class SiteRunner:
                 if place.process is None and not place.over and time.monotonic() >= place.record.not_before:
                     self._start(job, index, place, decision.rule.relay)
 
-    def _start(self, job: _Job, index: int, place: _Place, relay: Relay | None) -> None:
+    def _start(self, job: _Job, index: int, place: _Place, relay: RelaySettings | None) -> None:
         settings, offer, folder = self._settings, job.offer, self._directory / job.id
         arguments = (
             ["worker"]
@@ -485,7 +485,7 @@ _TOLD = {"refused": "the policy of the site does not allow it", "waiting": "it w
 """What the hub learns, by the state of a job."""
 
 
-def _job_id(hub: Hub, offer: Offer) -> str:
+def _job_id(hub: HubAddress, offer: Offer) -> str:
     """Return the id of a job at this site. No hub can make up a job with the id of another one's."""
     return f"{offer.name}-{hashlib.sha256(f'{hub.key}/{offer.uid}'.encode()).hexdigest()[:16]}"
 

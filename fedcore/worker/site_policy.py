@@ -37,7 +37,7 @@ REFUSED = "the policy of its site does not allow what the job asks for"
 """All that the coordinator learns. The site's own log and audit log have the rest."""
 
 
-class Hub(Model):
+class HubAddress(Model):
     """An organiser whose jobs the site looks at."""
 
     url: Annotated[str, AfterValidator(check_url)]
@@ -46,7 +46,7 @@ class Hub(Model):
     """Public key of the hub."""
 
 
-class Limits(Model):
+class WorkLimits(Model):
     """Most work that a job may ask for."""
 
     epochs: float = Field(gt=0)
@@ -75,7 +75,7 @@ class PrivacyCeiling(Model):
     """Delta at which it holds."""
 
 
-class Relay(Model):
+class RelaySettings(Model):
     """Devices that train in place of the site's worker. Each field is the option of ``fedcore relay`` with that name, and has its default.
 
     Relative paths start at the policy file.
@@ -114,7 +114,7 @@ class JobRule(Model):
     """Checksum of the installed package, as ``fedcore site check`` prints it. If unset, the approved one holds."""
     parameters: dict[str, str | tuple[str, ...]] = Field({})
     """Allowed values of the job's parameters: one, a list, or ``any``. Other parameters are refused."""
-    limits: Limits
+    limits: WorkLimits
     """Most work that a job may ask for."""
     data: Data = Data()
     """The data for the job."""
@@ -126,7 +126,7 @@ class JobRule(Model):
     """Scale the difference between an update and its base down to this L2 norm if it is longer (docs/odd-workers.md)."""
     privacy: PrivacyCeiling | None = None
     """Train only with differential privacy, and only up to this ceiling (docs/differential-privacy.md)."""
-    relay: Relay | None = None
+    relay: RelaySettings | None = None
     """Let ``fedcore site run`` start a relay for the site's devices instead of a worker (docs/relays.md)."""
     job_privacy: PrivacyPlan | None = None
     """The job's own privacy budget, exactly. ``fedcore site run`` sets it for its workers, to what was offered."""
@@ -195,7 +195,7 @@ class Reveal(Model):
 class SitePolicy(Model):
     """The policy file. What it does not name is refused."""
 
-    hubs: tuple[Hub, ...] = ()
+    hubs: tuple[HubAddress, ...] = ()
     """Organisers whose jobs ``fedcore site run`` looks at. If unset, that of ``--hub`` and ``--hub-key``."""
     jobs: tuple[JobRule, ...] = ()
     """Jobs in which the site takes part. The first entry that fits the name of a job holds."""

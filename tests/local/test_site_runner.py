@@ -6,7 +6,7 @@ import pytest
 
 from fedcore.local.site_runner import Approval, SiteRunner, SiteSettings, decide, narrow
 from fedcore.offers import Offer
-from fedcore.worker.site_policy import Hub, SitePolicy
+from fedcore.worker.site_policy import HubAddress, SitePolicy
 
 CODE = "c" * 64
 TERMS = {"entrypoint": "a:b", "parameters": {"rate": "any"}, "rounds": 10, "epochs": 2, "algorithm": "fedavg"}
@@ -83,7 +83,7 @@ def test_a_site_that_demands_masks_takes_part_in_no_other_job():
 @pytest.mark.parametrize("took_part", [True, False])
 def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took_part):
     runner = SiteRunner(SiteSettings(tmp_path / "hospital.key", tmp_path / "site.yaml", tmp_path))
-    hub = Hub(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+    hub = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
     runner._take_answer(hub, ((OFFER,), ""))
     (job,) = runner._jobs
     if took_part:
