@@ -152,6 +152,7 @@ def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
 def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it(study, tmp_path):
     job = study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000")
     (tmp_path / "job.yaml").write_text(job)
+    until(lambda: study.coordinator.events("spec_changed"))  # or the three rounds may be over before it reads the file
     hospital, _bank = study.worker("hospital", 0), study.worker("bank", 1)
     until(lambda: any(one["accepted"] == 2 for one in study.coordinator.events("round_closed")))
     (tmp_path / "job.yaml").write_text(job.replace('indexes: "0"', 'indexes: "0"\n        suspended: true'))
