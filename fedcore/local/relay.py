@@ -74,7 +74,6 @@ class DeviceRunner:
         self._known: dict[int, Worker] = {}
         """Each device as it has registered last. One that is away may be back in the next round."""
         self._abilities = Abilities()
-        self._devices_finish = False
         threading.Thread(target=self._loop.run_forever, name="devices", daemon=True).start()
 
     def _call(self, work: Coroutine[Any, Any, T]) -> T:
@@ -114,7 +113,7 @@ class DeviceRunner:
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Write the final weights to the model file, and give them to the devices that want them. An error is reported."""
         report = UpdateReport(base="" if order.base is None else order.base.id)
-        if self._devices_finish:
+        if any(TaskKind.FINISH in device.kinds for device in self._known.values()):
             report = self._call(self._carry_out(order, file))
         if self._options.model_file is not None:
             try:
@@ -162,7 +161,6 @@ class DeviceRunner:
         live = list(self._engine.members.live())
         self._known |= {device.index: device for device in live}
         known = self._known.values()
-        self._devices_finish = any(TaskKind.FINISH in device.kinds for device in known)
         own = set() if self._options.model_file is None else {TaskKind.FINISH}
         self._abilities = Abilities(
             samples=min(sum(device.samples for device in known), MAX_SAMPLES),

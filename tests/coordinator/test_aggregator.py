@@ -118,7 +118,8 @@ def test_small_updates_wait_for_each_other_and_give_the_same_bytes(start, upload
         added = []
         for worker, body in enumerate(bodies):
             aggregator.merge(upload(body), f"worker-{worker}", samples(worker), worker)
-            await (aggregator._merging or asyncio.sleep(0))
+            if aggregator._merging is not None:
+                await aggregator._merging
             added.append(len(released))
         return added, await aggregator.close(1, {"version": 1}, lambda: None)
 

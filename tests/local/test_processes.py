@@ -33,7 +33,7 @@ def started(tmp_path):
 
     yield start
     for process in children:
-        if psutil.pid_exists(process.child.pid):
+        if process.child.pid in {child.pid for child in psutil.Process().children()}:  # once reaped, the id may be another's
             process.send(signal.SIGKILL)
             process.reap()
 
