@@ -14,6 +14,9 @@ from tests.cluster.errors import ClusterError
 
 Manifest = dict[str, Any]
 
+BRIEF_GO_PROGRAM = {"GOGC": "1000", "GOMAXPROCS": "1"}
+"""kubectl and helm start thousands of times. With less garbage collection and one thread they take a third less processor time."""
+
 
 @dataclass(frozen=True)
 class Kubernetes:
@@ -56,7 +59,8 @@ class Kubernetes:
     def environment(self) -> Mapping[str, str]:
         """Environment for any program that shall use this cluster."""
         folder = self.kubectl_program.parent
-        return {**os.environ, "KUBECONFIG": str(self.kubeconfig), "PATH": f"{folder}:{os.environ.get('PATH', os.defpath)}"}
+        path = f"{folder}:{os.environ.get('PATH', os.defpath)}"
+        return {**os.environ, **BRIEF_GO_PROGRAM, "KUBECONFIG": str(self.kubeconfig), "PATH": path}
 
     def _exists(self, name: str, namespace: str) -> bool:
         try:
