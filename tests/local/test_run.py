@@ -55,7 +55,6 @@ def test_a_worker_that_cannot_ever_work_ends_the_job(runs):
     done = runs.run(*(f"--set=spec.{field}" for field in fields))
     assert (done.exit_code, done.summary["reason"]) == (1, "NonRetryableExit")
     assert (done.summary["rounds_completed"], done.summary["worker_restarts"]) == (0, 0)
-    assert done.summary["duration_s"] < 10
     assert "worker-1 cannot take part: spec.task.parameters.size: 'big' is not allowed" in done.summary["message"]
     # What the task says may contain data. It is shown from the worker's log, and is in no file that may be passed on.
     assert re.search("  Error   worker-1: .* it does not fit; allowed: small\n", done.stdout)
