@@ -55,7 +55,7 @@ examples: $(EXAMPLES)/.done ## Run the templates of `fedcore init` that need fur
 	$(EXAMPLES)/bin/python -m pytest -m examples --timeout 600 tests/examples
 
 e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
-	FEDCORE_NODE_IMAGES=$${FEDCORE_NODE_IMAGES:-memory} $(BIN)/python -m pytest -m "(apiserver or e2e) and not long"
+	$(BIN)/python -m pytest -m "(apiserver or e2e) and not long"
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it
 	$(BIN)/python -m tests.cluster up

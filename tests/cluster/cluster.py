@@ -12,10 +12,11 @@ from tests.cluster.commands import PATIENCE, wait_until
 from tests.cluster.controlplane import start_control_plane
 from tests.cluster.credentials import make_authority
 from tests.cluster.errors import ClusterError
+from tests.cluster.image_store import import_image
 from tests.cluster.kubernetes import Kubernetes
 from tests.cluster.machine import Machine, start_machine
 from tests.cluster.network import Addresses, build_switch, plug_in
-from tests.cluster.nodes import import_image, start_node, start_policies, volumes
+from tests.cluster.nodes import start_node, start_policies, volumes
 from tests.cluster.sandbox import sandbox_archive
 from tests.cluster.slots import KEPT_SLOT, Slot, clear, reap, take, take_free
 
@@ -63,14 +64,14 @@ class LocalCluster(Kubernetes):
         self.slot.release()
 
 
-def start(nodes: int) -> LocalCluster:
-    """Start a cluster that ends with this process, however that ends."""
+def start(nodes: int, images: Path | None = None) -> LocalCluster:
+    """Start a cluster that ends with this process, however that ends. Its nodes have the images of an `image_store`."""
     sandbox_archive()
     reap()
     slot = take_free()
     ending, lifeline = os.pipe()
     try:
-        return _start(slot, nodes, (ending, lifeline))
+        return _start(slot, nodes, (ending, lifeline), images)
     except BaseException:
         clear(slot)
         os.close(lifeline)
@@ -127,7 +128,7 @@ def stop_kept() -> None:
     reap()
 
 
-def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None) -> LocalCluster:
+def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None, images: Path | None = None) -> LocalCluster:
     slot.state.mkdir(parents=True)
     folder, addresses = programs(), Addresses(slot.number)
     names = [CONTROL_PLANE, *(f"node-{number}" for number in range(1, nodes + 1))]
@@ -142,7 +143,7 @@ def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None) -> LocalCluster
         server = start_control_plane(control_plane, folder, authority, addresses)
         authority.kubeconfig(slot.state / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin")
         numbered = list(enumerate(workers, 1))
-        list(pool.map(lambda node: start_node(node[1], node[0], slot, server), numbered))
+        list(pool.map(lambda node: start_node(node[1], node[0], slot, server, images), numbered))
         cluster = _handle(slot, tuple(machines), pipe[1] if pipe else None)
         wait_until("nodes", lambda: _are_ready(cluster, nodes), log=slot.state / "node-1/kubelet.log")
         list(pool.map(lambda node: start_policies(node[1], node[0], server, addresses), numbered))

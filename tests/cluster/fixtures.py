@@ -32,7 +32,7 @@ from tests.cluster.availability import prepare_apiserver, prepare_cluster
 from tests.cluster.build import is_built, target
 from tests.cluster.cluster import LocalCluster, start
 from tests.cluster.errors import ClusterError, Unavailable
-from tests.cluster.images import PROMETHEUS, archive, base_archive, reference
+from tests.cluster.images import PROMETHEUS, node_images, reference
 from tests.cluster.kubernetes import Kubernetes, minified
 
 NODES = 3
@@ -68,18 +68,14 @@ def apiserver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
 
 
 @pytest.fixture(scope="session")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
     """A cluster with nodes."""
     if given := os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         yield existing_cluster(Path(given), os.environ.get("FEDCORE_E2E_CONTEXT", ""), tmp_path_factory.mktemp("kubeconfig"))
         return
-    try:
-        prepare_cluster()
-    except Unavailable as reason:
-        leave_out(f"no test cluster: {reason}")
-    running = start(NODES)
-    yield running
-    running.stop()
+    torch = any("torch_worker_image" in getattr(item, "fixturenames", ()) for item in request.session.items)
+    with own_cluster(NODES, torch=torch) as running:
+        yield running
 
 
 @pytest.fixture(scope="session")
@@ -104,7 +100,7 @@ def numpy_worker_image(cluster: Kubernetes) -> str:
 
 @pytest.fixture(scope="session")
 def torch_worker_image(cluster: Kubernetes) -> str:
-    """A worker's with torch: seconds to load, minutes to build the first time."""
+    """A worker's with torch: minutes to build the first time, so the nodes have it only if a test of the session has this argument."""
     return _image(cluster, "worker")
 
 
@@ -123,10 +119,6 @@ def gateway_image(cluster: Kubernetes) -> str:
 @pytest.fixture(scope="session")
 def prometheus_image(local_cluster: LocalCluster) -> str:
     """Debian's Prometheus."""
-    try:
-        local_cluster.load(base_archive(PROMETHEUS))
-    except Unavailable as reason:
-        leave_out(f"no test cluster: {reason}")
     return PROMETHEUS.reference
 
 
@@ -138,19 +130,17 @@ def namespace(cluster: Kubernetes) -> Iterator[str]:
 
 
 @contextmanager
-def own_cluster(nodes: int, *images: str) -> Iterator[LocalCluster]:
-    """A cluster beside that of the session, for tests of what there can be only once; its nodes have the images named."""
+def own_cluster(nodes: int, *, torch: bool = False) -> Iterator[LocalCluster]:
+    """A further cluster, for tests of what there can be only once. Its nodes have the images, with ``torch`` also that with PyTorch."""
     if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         pytest.skip("needs a cluster of its own; the one of FEDCORE_E2E_KUBECONFIG is in use")
     try:
         prepare_cluster()
-        archives = [archive(name) for name in images]
+        images = node_images(torch=torch)
     except Unavailable as reason:
         leave_out(f"no test cluster: {reason}")
-    running = start(nodes)
+    running = start(nodes, images)
     try:
-        for one in archives:
-            running.load(one)
         yield running
     finally:
         running.stop()
@@ -174,10 +164,6 @@ def existing_cluster(kubeconfig: Path, context: str, folder: Path) -> Kubernetes
 
 def _image(cluster: Kubernetes, name: str) -> str:
     if isinstance(cluster, LocalCluster):
-        try:
-            cluster.load(archive(name))
-        except Unavailable as reason:
-            leave_out(f"no test cluster: {reason}")
         return reference(name)
     registry = os.environ.get("FEDCORE_E2E_REGISTRY")
     if not registry:

@@ -18,6 +18,7 @@ from images.build import IMAGES, ROOT, Image, build
 from tests.cluster import packages
 from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
+from tests.cluster.image_store import image_store
 from tests.cluster.places import cache
 from tests.cluster.pruning import mark_used, prune_archives, prune_layers
 
@@ -64,6 +65,14 @@ TEST_IMAGES: dict[str, tuple[Image, Base]] = {
 def reference(name: str) -> str:
     """Name of a test image as pods say it."""
     return TEST_IMAGES[name][0].reference("localhost", TAG)
+
+
+def node_images(*, torch: bool = False) -> Path:
+    """Return the `image_store` of the tests: FedCore's images and Prometheus; raises as `archive`.
+
+    The worker with PyTorch is there on request only, as it takes minutes to build.
+    """
+    return image_store([*(archive(name) for name in TEST_IMAGES if torch or name != "worker"), base_archive(PROMETHEUS)])
 
 
 def archive(name: str) -> Path:

@@ -1,13 +1,13 @@
 """A node: containerd, kubelet, kube-proxy, and kube-router for network policies, on a machine of its own."""
 
 import json
-import os
 import textwrap
 import urllib.request
 from pathlib import Path
 
 from tests.cluster.commands import wait_until
 from tests.cluster.controlplane import ApiServer
+from tests.cluster.image_store import import_image, link_images, start_containerd
 from tests.cluster.machine import Machine
 from tests.cluster.network import FIRST_SERVICE, PODS, SERVICES, Addresses
 from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
@@ -15,18 +15,15 @@ from tests.cluster.slots import Slot, control_groups
 
 POLICIES_HEALTH_PORT = 20244
 
-_MEMORY_FOR_IMAGES = 12 * 2**30
-"""Free memory with which three nodes can have all images in it but that of PyTorch, which only long tests need."""
-
 VOLUMES = 2
 """Local volumes that each node offers; test jobs need one at a time, and one to replace it."""
 
 
-def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer) -> None:
-    """Start containerd, kubelet and kube-proxy of node ``number``. It is ready when the API says so."""
+def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, images: Path | None) -> None:
+    """Start containerd, kubelet and kube-proxy of node ``number``, with the images of a store. It is ready when the API says so."""
     addresses = Addresses(slot.number)
     home = machine.home
-    _start_containerd(machine, number, addresses)
+    _start_runtime(machine, number, addresses, images)
     kubeconfig = server.authority.kubeconfig(home / "kubelet.kubeconfig", server.url, f"/O=system:nodes/CN=system:node:{machine.name}")
     proxy = server.authority.kubeconfig(home / "proxy.kubeconfig", server.url, "/CN=system:kube-proxy")
     machine.start(
@@ -106,22 +103,12 @@ def volumes(machine: Machine) -> list[dict[str, object]]:
     return made
 
 
-def import_image(machine: Machine, archive: Path) -> None:
-    """Give a node the images of an archive, as if it had pulled them.
-
-    They are unpacked now. Left to pods that start together, that can outlast the kubelet's two minutes for a container, again and again.
-    """
-    machine.run("ctr", "--namespace=k8s.io", "images", "import", archive, seconds=600)
-
-
-def _available_bytes() -> int:
-    return 1024 * int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0])
-
-
-def _start_containerd(machine: Machine, number: int, addresses: Addresses) -> None:
+def _start_runtime(machine: Machine, number: int, addresses: Addresses, images: Path | None) -> None:
     home = machine.home
-    if os.environ.get("FEDCORE_NODE_IMAGES") == "memory" and _available_bytes() > _MEMORY_FOR_IMAGES:
-        machine.run("mount", "--types=tmpfs", "tmpfs", "/var/lib/containerd")  # on a disk, unpacking and removing them takes minutes
+    if images is not None:
+        # Little is left to write. On a disk, the end of each container would wait for all that any process has written to it.
+        machine.run("mount", "--types=tmpfs", "tmpfs", "/var/lib/containerd")
+        link_images(images, machine)
     (home / "cni-configuration").mkdir()
     bridge = {
         "type": "bridge",
@@ -133,10 +120,7 @@ def _start_containerd(machine: Machine, number: int, addresses: Addresses) -> No
     }
     plugins = [bridge, {"type": "portmap", "capabilities": {"portMappings": True}}]
     (home / "cni-configuration/10-pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins}))
-    configuration = home / "containerd.toml"
-    configuration.write_text(
-        textwrap.dedent(f"""\
-        version = 2
+    configuration = textwrap.dedent(f"""\
         [plugins."io.containerd.grpc.v1.cri"]
           sandbox_image = "{SANDBOX_IMAGE}"
           restrict_oom_score_adj = true
@@ -144,12 +128,8 @@ def _start_containerd(machine: Machine, number: int, addresses: Addresses) -> No
           [plugins."io.containerd.grpc.v1.cri".cni]
             bin_dir = "/usr/lib/cni"
             conf_dir = "{home}/cni-configuration"
-        [plugins."io.containerd.internal.v1.opt"]
-          path = "/var/lib/containerd/opt"
         """)
-    )
-    machine.start("containerd", ["containerd", "--config", configuration])
-    wait_until(f"containerd of {machine.name}", lambda: machine.answers("ctr", "version"), log=home / "containerd.log")
+    start_containerd(machine, configuration)
     import_image(machine, sandbox_archive())
 
 

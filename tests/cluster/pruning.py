@@ -22,6 +22,9 @@ UNUSED_DAYS = 30
 BUSY_SECONDS = 3600
 """What was used within this time stays whatever else."""
 
+STORE_SECONDS = 6 * 3600
+"""Longer than any cluster of the tests lives: its nodes read from the store until they end."""
+
 ARCHIVES = 3
 """So many of each image stay: as many versions of the code as are worked on at a time."""
 
@@ -39,6 +42,13 @@ def prune_programs(folder: Path) -> None:
     for entry in folder.iterdir():
         if entry.is_dir() and re.fullmatch("[0-9a-f]{16}(-[0-9a-f]{16})?", entry.name) and _unused_seconds(entry) > UNUSED_DAYS * 86400:
             shutil.rmtree(entry)
+
+
+def prune_image_stores(folder: Path) -> None:
+    """Remove unpacked images that are not in use: they take twice the space of their archives, and half a minute to unpack again."""
+    for store in folder.glob("[0-9a-f]" * 16):
+        if _unused_seconds(store) > STORE_SECONDS:
+            shutil.rmtree(store)
 
 
 def prune_archives(folder: Path, name: str) -> None:

@@ -34,6 +34,12 @@ def test_programs_that_nobody_used_for_long_go(entry, tmp_path):
     assert [path.exists() for path in (old, together, used, images, partial)] == [False, False, True, True, True]
 
 
+def test_unpacked_images_stay_while_a_cluster_may_use_them(entry, tmp_path):
+    old, used, lock = entry("0" * 16, 7 * HOUR, folder=True), entry("1" * 16, 2 * HOUR, folder=True), entry("lock", DAY)
+    pruning.prune_image_stores(tmp_path)
+    assert [path.exists() for path in (old, used, lock)] == [False, True, True]
+
+
 def test_of_archives_the_newest_stay_and_what_was_used_within_the_hour(entry, tmp_path):
     busy = [entry(f"worker-{number:012x}.tar", number * HOUR / 8) for number in range(5)]
     rest = [entry(f"worker-{number:012x}.tar", number * HOUR) for number in (5, 6)]

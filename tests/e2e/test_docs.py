@@ -29,7 +29,7 @@ EKS = ("## 1. What you need", "## 2. The cluster", "## 3. Images", "## 4. The op
 
 @pytest.fixture(scope="module")
 def cluster():
-    with own_cluster(1, *IMAGES) as running:
+    with own_cluster(1) as running:
         # As on EKS, where the operator and coordinators are to be on nodes on demand.
         dns = {"metadata": {"name": "kube-dns"}, "spec": {"ports": [{"name": "dns", "port": 53, "protocol": "UDP"}]}}
         running.apply({"apiVersion": "v1", "kind": "Service", **dns}, namespace="kube-system")

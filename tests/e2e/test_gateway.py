@@ -19,7 +19,7 @@ from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.figures import record_figure
-from tests.e2e.gateway import IMAGES, STUDY, SYSTEM, Gateway
+from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
@@ -69,7 +69,7 @@ class Outside:
 @pytest.fixture(scope="module")
 def cluster():
     """Not the session's: its release serves all namespaces."""
-    with own_cluster(2, *IMAGES.values()) as started:
+    with own_cluster(2) as started:
         yield started
 
 

@@ -35,23 +35,7 @@ print(json.dumps({
 """
 
 
-@pytest.fixture
-def image(request):
-    """The image whose fixture the parameter names: made and loaded outside of the test's time."""
-    return request.getfixturevalue(request.param)
-
-
-@pytest.mark.parametrize(
-    ("image", "modules"),
-    [
-        pytest.param("coordinator_image", {"fedcore", "numpy"}, id="the coordinator has neither torch nor kopf"),
-        pytest.param("numpy_worker_image", {"fedcore", "numpy"}, id="the small worker has no torch"),
-        pytest.param("torch_worker_image", {"fedcore", "numpy", "torch", "torchvision"}, id="the worker has torch", marks=pytest.mark.long),
-        pytest.param("operator_image", {"fedcore", "numpy", "kopf", "kubernetes", "aiohttp"}, id="the operator has kopf and no torch"),
-    ],
-    indirect=["image"],
-)
-def test_image_holds(image, modules, cluster, namespace):
+def check_contents(cluster, namespace, image, modules):
     seen = run(cluster, namespace, Pod("look", image, ["python", "-c", LOOK]))
     assert seen.exit_code == 0, seen.log
     assert json.loads(seen.log.splitlines()[-1]) == {
@@ -64,6 +48,25 @@ def test_image_holds(image, modules, cluster, namespace):
     }
 
 
+@pytest.fixture
+def image(request):
+    """The image whose fixture the parameter names: made and loaded outside of the test's time."""
+    return request.getfixturevalue(request.param)
+
+
+@pytest.mark.parametrize(
+    ("image", "modules"),
+    [
+        pytest.param("coordinator_image", {"fedcore", "numpy"}, id="the coordinator has neither torch nor kopf"),
+        pytest.param("numpy_worker_image", {"fedcore", "numpy"}, id="the small worker has no torch"),
+        pytest.param("operator_image", {"fedcore", "numpy", "kopf", "kubernetes", "aiohttp"}, id="the operator has kopf and no torch"),
+    ],
+    indirect=["image"],
+)
+def test_image_holds(image, modules, cluster, namespace):
+    check_contents(cluster, namespace, image, modules)
+
+
 @pytest.mark.parametrize("image", ["coordinator_image", "numpy_worker_image"], indirect=True)
 def test_fedcore_starts(image, cluster, namespace):
     seen = run(cluster, namespace, Pod("version", image, ["fedcore", "--help"]))
@@ -71,7 +74,8 @@ def test_fedcore_starts(image, cluster, namespace):
 
 
 @pytest.mark.long
-def test_torch_from_the_base_image_computes(torch_worker_image, cluster, namespace):
+def test_the_worker_has_the_torch_of_its_base_image(torch_worker_image, cluster, namespace):
+    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision"})
     script = "import torch, torchvision; from fedcore.tasks.mnist import task; print(float((torch.ones(3) @ torch.ones(3))))"
     seen = run(cluster, namespace, Pod("torch", torch_worker_image, ["python", "-c", script]))
     assert seen.exit_code == 0, seen.log

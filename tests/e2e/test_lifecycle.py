@@ -37,7 +37,7 @@ OPERATOR = "app.kubernetes.io/component=operator,pod-template-hash"
 @pytest.fixture(scope="module")
 def cluster():
     """Not the session's: its release serves all namespaces."""
-    with own_cluster(NODES, "operator", "coordinator", "worker-numpy") as running:
+    with own_cluster(NODES) as running:
         yield running
 
 

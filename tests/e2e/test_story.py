@@ -24,7 +24,7 @@ from tests.cluster.network import PODS, Addresses
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import image_values
 from tests.e2e.figures import record_figure
-from tests.e2e.gateway import IMAGES, STUDY, Gateway
+from tests.e2e.gateway import STUDY, Gateway
 from tests.e2e.jobs import Job, apply_job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.torch]
@@ -131,7 +131,7 @@ def site_on_a_cluster(name, folder, gateway):
     """Run a site on a cluster of its own, and yield what runs a command in its pod."""
     write_policy(folder, gateway, "/data")
     (folder / "ca.pem").write_bytes(gateway.ca)
-    with own_cluster(1, "worker") as cluster:
+    with own_cluster(1, torch=True) as cluster:
         node, outside = cluster.machine("node-1"), Addresses(cluster.slot.number).host
         write_data(node.home / "volume-1", name)
         with closed(node, outside), squid(gateway, outside) as proxy:
@@ -179,7 +179,7 @@ def train_with_pods(cluster):
 
 def test_three_organisations_train_one_model(tmp_path):
     with ExitStack() as stack:
-        organiser = stack.enter_context(own_cluster(1, *IMAGES.values(), "worker"))
+        organiser = stack.enter_context(own_cluster(1, torch=True))
         gateway = Gateway(organiser)
         for name in SITES:
             (tmp_path / name).mkdir()
