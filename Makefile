@@ -4,15 +4,18 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 EXAMPLES  := $(VENV)/examples
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
-# One more than there are cores, and at most 4: many tests wait for a process or a deadline. With CI, browsers and servers take that one.
+# One more than there are cores, and at most 4: many tests wait for a process or a deadline. With CI, the tests with nodes take that one.
 TEST_PROCESSES ?= $(shell wanted=$$(($$(nproc) + $(if $(CI),0,1))); echo $$((wanted < 4 ? wanted : 4)))
+# Some tests call make themselves.
+PYTEST := MAKEFLAGS= $(BIN)/python -m pytest
+TOGETHER := --no-print-directory --jobs --keep-going
 # Sources of packages come from the user's own pip or uv configuration; versions and hashes are those of requirements.lock.
 INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --constraint requirements.lock --editable
 PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-long examples e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures
+.PHONY: help run numpy bench test test-with-nodes test-without-nodes test-long examples e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -42,10 +45,16 @@ numpy: $(VENV)/.base ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
 test: lint imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
-	$(BIN)/mypy & types=$$!; \
-	$(BIN)/python -m pytest -m "not (long or examples or apiserver or e2e)" --numprocesses $(TEST_PROCESSES) --dist loadfile --max-worker-restart 0; \
-	tests=$$?; wait $$types || { echo "mypy has found errors; make types shows them again"; exit 1; }; exit $$tests
-	@$(if $(CI),$(MAKE) --no-print-directory e2e,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
+	@$(MAKE) $(TOGETHER) types test-without-nodes $(if $(CI),test-with-nodes)
+	@$(if $(CI),,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
+
+# The tests with nodes share one cluster, and mostly wait for it. So they run in one process, beside all others.
+test-with-nodes: programs
+	$(PYTEST) --quiet -m "e2e and not long"
+
+MARKS := not (examples$(if $(CI),, or apiserver))
+test-without-nodes: $(if $(CI),programs)
+	$(PYTEST) --quiet -m "$(MARKS) and not (e2e or long)" --numprocesses $(TEST_PROCESSES) --dist loadfile --max-worker-restart 0
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
 	$(BIN)/python -m pytest -m long --timeout 3600
@@ -55,7 +64,7 @@ examples: $(EXAMPLES)/.done ## Run the templates of `fedcore init` that need fur
 	$(EXAMPLES)/bin/python -m pytest -m examples --timeout 600 tests/examples
 
 e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
-	$(BIN)/python -m pytest -m "(apiserver or e2e) and not long"
+	@$(MAKE) $(TOGETHER) test-with-nodes test-without-nodes MARKS=apiserver TEST_PROCESSES=0
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it
 	$(BIN)/python -m tests.cluster up
