@@ -116,7 +116,7 @@ def assert_reported(fedjob, *, status_of, claim_of):
     assert str(run_dir / "report.html") in told
     assert hashlib.sha256((run_dir / "model.safetensors").read_bytes()).hexdigest() == claim_of.status().result.sha256
     assert len((run_dir / "rounds.csv").read_text().splitlines()) == 1 + SLOW_ROUNDS
-    assert (run_dir / "report.html").read_text().count("the coordinator started again") == LOSSES
+    assert (run_dir / "report.html").read_text().count("the coordinator was restarted") == LOSSES
     wait_until("the end of the pod", lambda: not claim_of.get("pods", "--selector=app.kubernetes.io/name=fedcore-report")["items"])
     told = fedjob("report", status_of.name, f"--run-dir={fedjob.folder / 'status'}")
     assert told.startswith(f"✔ Succeeded: {SLOW_ROUNDS} rounds in "), told
