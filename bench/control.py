@@ -31,7 +31,7 @@ TIMEOUT_SECONDS = 300
 SPAWN = multiprocessing.get_context("spawn")
 
 
-class Rounds:
+class ControlRounds:
     """The model and the sum of the current round."""
 
     def __init__(self, workers: int, values: int) -> None:
@@ -74,7 +74,7 @@ class Rounds:
                 self._changed.notify_all()
 
 
-def serve_http(rounds: Rounds, ready: Connection) -> Any:
+def serve_http(rounds: ControlRounds, ready: Connection) -> Any:
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True
@@ -104,7 +104,7 @@ def serve_http(rounds: Rounds, ready: Connection) -> Any:
     return server
 
 
-def serve_tls(rounds: Rounds, ready: Connection, count: int, certificate: RunCredentials) -> Any:
+def serve_tls(rounds: ControlRounds, ready: Connection, count: int, certificate: RunCredentials) -> Any:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate.certificate, certificate.key)
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
@@ -128,7 +128,7 @@ def serve_tls(rounds: Rounds, ready: Connection, count: int, certificate: RunCre
 
 
 def serve(pipe: Connection, workers: int, values: int, count: int, certificate: RunCredentials | None) -> None:
-    rounds = Rounds(workers, values)
+    rounds = ControlRounds(workers, values)
     server = serve_http(rounds, pipe) if certificate is None else serve_tls(rounds, pipe, count, certificate)
     rounds.wait_for(1)
     pipe.send("warm")

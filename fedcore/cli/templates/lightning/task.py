@@ -15,7 +15,7 @@ logging.getLogger("lightning.pytorch").setLevel("WARNING")
 OPTIONS = {"devices": 1, "logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
 
 
-class Classifier(LightningModule):
+class LitClassifier(LightningModule):
     def __init__(self):
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(2, 16), torch.nn.Tanh(), torch.nn.Linear(16, 2))
@@ -42,14 +42,14 @@ class LightningTask:
     def __init__(self, context):
         x, y = site(context.index)
         self.train_data, self.eval_data = TensorDataset(x[:200], y[:200]), TensorDataset(x[200:], y[200:])
-        self.module = Classifier()
+        self.module = LitClassifier()
 
     def samples(self):
         return len(self.train_data)
 
     def initial_weights(self, seed):
         torch.manual_seed(seed)
-        return from_state(Classifier())
+        return from_state(LitClassifier())
 
     def train(self, weights, work):
         to_state(self.module, weights)

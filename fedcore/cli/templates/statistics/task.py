@@ -42,7 +42,7 @@ def results(totals):
     }
 
 
-class Statistics:
+class PatientSums:
     def __init__(self, sums):
         self.sums = sums
 
@@ -64,4 +64,4 @@ class Statistics:
 
 
 def task(context):
-    return Statistics(sums(*patients(context)))
+    return PatientSums(sums(*patients(context)))
