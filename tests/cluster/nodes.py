@@ -15,8 +15,8 @@ from tests.cluster.slots import Slot, control_groups
 
 POLICIES_HEALTH_PORT = 20244
 
-VOLUMES = 2
-"""Local volumes that each node offers; test jobs need one at a time, and one to replace it."""
+VOLUMES = 10
+"""Local volumes that each node offers. Each is used once, so one node must have enough for all claims of a session."""
 
 
 def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, images: Path | None) -> None:
