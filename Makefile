@@ -39,7 +39,7 @@ $(VENV)/.torch: $(VENV)/.base
 	{ $(PROGRESS) '.[torch,report]' --torch-backend auto || { echo "That did not work. Installing the build that the package index has, about 3 GB on Linux." && $(PROGRESS) '.[torch,report]'; }; } && touch $@
 
 $(VENV)/.dev: $(VENV)/.torch
-	$(INSTALL) '.[torch,operator,report,tensorboard,mlflow,tables,privacy]' --group dev && touch $@
+	$(INSTALL) '.[torch,operator,report,tensorboard,mlflow,tables,privacy,s3]' --group dev && touch $@
 
 $(EXAMPLES)/.done: pyproject.toml requirements.lock $(TEMPLATES) examples/trial/requirements.txt | $(BIN)/uv
 	$(BIN)/uv venv --quiet --allow-existing $(EXAMPLES)
