@@ -715,6 +715,15 @@ class Simulation(Model):
         return min(self.clients_per_round or self.clients, self.clients)
 
 
+_S3_URL = r"^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$"
+
+
+def _s3_url(url: str) -> str:
+    if not re.fullmatch(_S3_URL, url):
+        raise ValueError("must be s3://BUCKET/PREFIX, such as s3://my-bucket/runs/mnist; the prefix may have letters, digits and _ . = - /")
+    return url.rstrip("/")
+
+
 class CheckpointSpec(Model):
     """Volume for the coordinator's run directory (Kubernetes only). Without one, a restarted coordinator begins at round 1."""
 
@@ -728,6 +737,9 @@ class CheckpointSpec(Model):
     """PersistentVolumeClaim to create for the job. It is deleted with the job."""
     claim_name: ObjectName | None = None
     """Existing PersistentVolumeClaim to use. It is kept when the job is deleted."""
+    url: Annotated[str, Field(max_length=400, json_schema_extra={"pattern": _S3_URL}), AfterValidator(_s3_url)] | None = None
+    """Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can
+    continue on any machine. A volume is then not needed."""
     keep: int = Field(3, ge=2, le=1000)
     """Number of checkpoints to keep. At least 2, because a crash can damage the latest one."""
 

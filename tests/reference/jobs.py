@@ -100,6 +100,7 @@ NOT_DRAWN = {
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
+    "coordinator.checkpoint.url": "it only chooses where checkpoints are kept",
     **dict.fromkeys(["suspend", "ttlSecondsAfterFinished", "cleanPodPolicy", "managedBy"], _KUBERNETES),
 }
 """The fields that cannot affect the result, and why."""

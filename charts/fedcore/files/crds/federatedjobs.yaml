@@ -697,6 +697,13 @@ spec:
                         type: string
                         minLength: 1
                         maxLength: 253
+                      url:
+                        description: 'Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can
+
+                          continue on any machine. A volume is then not needed.'
+                        type: string
+                        pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
+                        maxLength: 400
                       keep:
                         description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one.
                         type: integer
