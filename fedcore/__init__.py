@@ -10,13 +10,13 @@ Import only these names. All others may change without notice.
 `fedcore.log`         reports metrics from inside that loop
 `fedcore.federate`    lets a trainer of Hugging Face, Lightning or Keras take part in a job
 `fedcore.tasks`       everything needed to write a task; its documentation lists the names
-`fedcore.__version__` version of FedCore
+`fedcore.__version__` version of FedCore, with a checksum of its sources
 ===================== ============================================================================
 
 A tracker needs no import: it is any class with the methods of `fedcore.report.trackers.protocol.Tracker`.
 """
 
-from fedcore.version import __version__
+from fedcore.version import build_version as _build_version
 
 __all__ = ["Run", "RunError", "__version__", "epochs", "federate", "log", "run"]
 
@@ -26,10 +26,14 @@ if TYPE_CHECKING:
     from fedcore.api.runs import Run, run
     from fedcore.scripts.loop import epochs, log
     from fedcore.scripts.trainers import federate
+
+    __version__ = _build_version()
 else:
 
     def __getattr__(name: str) -> object:
         """Import the run API lazily, because workers and commands need only the version."""
+        if name == "__version__":
+            return _build_version()
         if name in {"Run", "RunError", "run"}:
             from fedcore.api import runs
 

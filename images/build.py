@@ -19,6 +19,7 @@ import argparse
 import ast
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -28,6 +29,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+_VERSIONS = runpy.run_path(str(ROOT / "fedcore/version.py"))
 TORCH_FROM = ("pypi", "base", "none")
 
 
@@ -68,15 +70,15 @@ CHART_VALUES = {
 
 
 def version() -> str:
-    """Return the version of the distribution, which is the default tag."""
-    described = (ROOT / "fedcore/version.py").read_text(encoding="utf-8")
-    return next(str(ast.literal_eval(line.partition("=")[2].strip())) for line in described.splitlines() if line.startswith("__version__"))
+    """Return the version of the release, which is the default tag."""
+    return str(_VERSIONS["RELEASE"])
 
 
 def labels(image: Image, tag: str) -> dict[str, str]:
     """Return the OCI labels of an image."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     values = {"title": f"fedcore-{image.folder}", "description": project["description"], "version": tag, "licenses": project["license"]}
+    values["revision"] = _VERSIONS["build_version"]()
     return {f"org.opencontainers.image.{name}": value for name, value in values.items()}
 
 

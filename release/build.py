@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import os
 import platform
 import shutil
 import subprocess
@@ -52,6 +53,7 @@ spec:
 
 def build_packages() -> None:
     """Build wheel and source distribution."""
+    os.environ["FEDCORE_RELEASE"] = "1"  # PyPI refuses local versions
     _run("uv", "build", "--quiet", "--out-dir", DIST, ROOT)
     (DIST / ".gitignore").unlink(missing_ok=True)
 

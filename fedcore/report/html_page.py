@@ -6,7 +6,7 @@ import base64
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -123,4 +123,4 @@ def render(page: Page) -> str:
     environment = Environment(
         loader=PackageLoader("fedcore.report"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
-    return environment.get_template("page.html.j2").render(page=page, version=__version__)
+    return environment.get_template("page.html.j2").render(page=page, version=build_version())

@@ -39,7 +39,7 @@ from fedcore.report.sites import comparison_tables, with_global_result
 from fedcore.report.summary import metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 from fedcore.text import count, metric_value
-from fedcore.version import __version__
+from fedcore.version import build_version
 from fedcore.views.explanations import active_limit, span, startup_limit
 from fedcore.views.final_message import explain_end, headline, short
 from fedcore.views.live_state import SIGNS, LiveState, WorkerState, WorkerStatus, describe_clients, describe_exit, describe_size
@@ -293,7 +293,7 @@ def thinned(points: Sequence[Any], limit: int) -> Sequence[Any]:
 
 def _read_page() -> HttpPage:
     """Read the page and build a content security policy that allows only its own script and style, and same-origin requests."""
-    html = (files("fedcore.views") / "live_page.html").read_text("utf-8").replace("VERSION", __version__)
+    html = (files("fedcore.views") / "live_page.html").read_text("utf-8").replace("VERSION", build_version())
     hashes = {}
     for kind in ("script", "style"):
         found = re.search(rf"<{kind}>(.*?)</{kind}>", html, re.DOTALL)

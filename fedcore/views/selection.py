@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedcore.version import __version__
+from fedcore.version import RELEASE
 from fedcore.views.live_state import LiveState, WorkerState, describe_size
 from fedcore.views.plain_view import PlainView
 from fedcore.views.terminal import can_draw, in_notebook
@@ -51,7 +51,7 @@ def make_view(
     if verbose or log_format == "json" or not (notebook or can_draw()):
         return nullcontext(PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {}))
     state = LiveState.begin(rounds, replicas, quorum, registered, evaluators=evaluators)
-    header = " · ".join([f"fedcore {__version__}", name, *describe_size(rounds, replicas, quorum, evaluators), *([place] if place else [])])
+    header = " · ".join([f"fedcore {RELEASE}", name, *describe_size(rounds, replicas, quorum, evaluators), *([place] if place else [])])
     if notebook:
         from fedcore.views.notebook_view import NotebookView
 

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from fedcore.process.metrics import BUILD_INFO, ROUNDS, Kind, Label, Labelled, build, counter, families, gauge, histogram
 from fedcore.protocol.methods import METHOD_LABELS
 from fedcore.transport.observer import Observer
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -106,7 +106,7 @@ class _Gauges(Collector):
 
     def collect(self) -> Iterator[Family]:
         series: list[tuple[MetricDefinition, tuple[str, ...], float]] = [
-            (BUILD_INFO, (__version__, platform.python_version(), "worker"), 1),
+            (BUILD_INFO, (build_version(), platform.python_version(), "worker"), 1),
             (CONNECTED, (), self._metrics.has_session),
         ]
         if self._metrics.train_loss is not None:

@@ -49,7 +49,7 @@ from fedcore.sites.identity import prove_site, refused_site
 from fedcore.transport.errors import HttpStatusError, TransientError
 from fedcore.transport.http import Download, HttpClient
 from fedcore.transport.observer import Observer
-from fedcore.version import __version__
+from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 
@@ -278,7 +278,7 @@ class Session:
                 eval_samples=self._abilities.eval_samples,
                 samples_unknown=self._abilities.samples_unknown,
                 eval_samples_unknown=self._abilities.eval_samples_unknown,
-                client=f"fedcore/{__version__}",
+                client=f"fedcore/{build_version()}",
                 token=token,
                 tasks=self._abilities.tasks,
                 fingerprint=self._abilities.fingerprint,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fedcore import __version__
 from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml
+from fedcore.version import RELEASE
 from fedcore_operator.api import names
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMISSIONS
@@ -87,7 +87,7 @@ def test_every_variable_is_a_setting_and_the_values_are_read(render):
     texts = {name: value if isinstance(value, str) else "x" for name, value in given.items()}
     settings = OperatorSettings.read(texts)
     assert settings.network_policy is False
-    assert settings.worker_image == f"fedcore-worker:{__version__}"
+    assert settings.worker_image == f"fedcore-worker:{RELEASE}"
     assert settings.ca_secret == "fedcore-ca"
 
 
@@ -228,7 +228,7 @@ def test_the_policy_lets_out_no_more_than_is_needed(render):
 
 def test_versions_are_one(render):
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == __version__
+    assert chart["version"] == chart["appVersion"] == RELEASE
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from fedcore import __version__
 from fedcore.cli.site import app
+from fedcore.version import RELEASE
 
 pytestmark = pytest.mark.apiserver
 CHART = Path(__file__).parents[2] / "charts/fedcore-site"
@@ -38,7 +38,7 @@ def test_a_hub_and_a_policy_are_enough(install, helm):
     assert objects["ConfigMap"]["data"] == {"site.yaml": POLICY}
     assert objects["NetworkPolicy"]["spec"]["ingress"] == []
     (container,) = pod(objects)["containers"]
-    assert container["image"] == f"fedcore-worker:{__version__}"
+    assert container["image"] == f"fedcore-worker:{RELEASE}"
     given = {one["name"]: one["value"] for one in container["env"]}
     assert given["FEDCORE_HUB"] == "https://fl.example.org"
     known = {parameter.envvar for parameter in get_command(app).commands["run"].params}
@@ -84,4 +84,4 @@ def test_values_and_schema_name_the_same_and_helm_finds_no_fault(helm, tmp_path)
     (tmp_path / "site.yaml").write_text(POLICY)
     helm("lint", "--strict", str(CHART), f"--set-file=policy={tmp_path / 'site.yaml'}")
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == __version__
+    assert chart["version"] == chart["appVersion"] == RELEASE

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedcore import __version__
+from fedcore.version import RELEASE
 from images import build
 
 ROOT = Path(__file__).parents[2]
@@ -19,8 +19,8 @@ def images(*arguments):
 
 
 def test_the_default_tag_is_the_version_of_the_package():
-    assert build.version() == __version__
-    assert build.IMAGES["worker-numpy"].reference("r", build.version()) == f"r/fedcore-worker:{__version__}-numpy"
+    assert build.version() == RELEASE
+    assert build.IMAGES["worker-numpy"].reference("r", build.version()) == f"r/fedcore-worker:{RELEASE}-numpy"
 
 
 def test_help_names_every_image_and_option():
@@ -61,7 +61,7 @@ def test_a_build_that_fails_is_named(monkeypatch, capsys):
     monkeypatch.setattr(build.shutil, "which", lambda name: name)
     monkeypatch.setattr(build, "build", lambda *_: fails(["buildah", "build"]))
     assert build.main() == 1
-    assert f"localhost/fedcore-operator:{__version__}: `buildah build` ended with 125" in capsys.readouterr().err
+    assert f"localhost/fedcore-operator:{RELEASE}: `buildah build` ended with 125" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,7 +51,7 @@ def main() -> None:
 
 def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's form of a callback
     if wanted:
-        print(f"kubectl-fedjob {__version__}")
+        print(f"kubectl-fedjob {build_version()}")
         raise typer.Exit
 
 

@@ -22,7 +22,7 @@ from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
 from fedcore.coordinator.server.application import HttpPage
 from fedcore.process.metrics import BUILD_INFO, Kind, Labelled, families
 from fedcore.report.trackers import Trackers
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -93,7 +93,7 @@ class MetricsPage:
         runtime = self._runtime
         engine, history = runtime.engine, runtime.counters.history
         spec = engine.spec
-        yield BUILD_INFO, (__version__, platform.python_version(), "coordinator"), 1
+        yield BUILD_INFO, (build_version(), platform.python_version(), "coordinator"), 1
         yield m.RUN_INFO, (engine.run_id, spec.task.worker_entrypoint, spec.workload.policy, spec.algorithm_name, self._tls), 1
         sent, received = history.final_bytes or (runtime.bytes_sent, runtime.bytes_received)
         yield m.PAYLOAD, ("sent",), sent

@@ -10,7 +10,7 @@ from prometheus_client import ProcessCollector
 
 from fedcore.process.metrics import BUILD_INFO, build
 from fedcore.protocol.reasons import SUCCESSES
-from fedcore.version import __version__
+from fedcore.version import build_version
 from fedcore_operator.api.conditions import ConditionType, condition, end_reason, is_finished
 from fedcore_operator.metrics import catalogue as metrics
 
@@ -27,7 +27,7 @@ class OperatorCounters:
     def __init__(self, registry: CollectorRegistry) -> None:
         collectors = build(metrics.COUNTED, registry)
         ProcessCollector(registry=registry)
-        collectors.gauge(BUILD_INFO).labels(__version__, platform.python_version(), "operator").set(1)
+        collectors.gauge(BUILD_INFO).labels(build_version(), platform.python_version(), "operator").set(1)
         self._reconcile_seconds = collectors.histogram(metrics.RECONCILE_DURATION)
         self._reconcile_errors = collectors.counter(metrics.RECONCILE_ERRORS)
         self._queue_seconds = collectors.histogram(metrics.QUEUE_WAIT)

@@ -1,0 +1,55 @@
+"""Builds report a version that tells them apart."""
+
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+import zipfile
+
+import pytest
+from packaging.version import Version
+
+import fedcore
+from fedcore.version import RELEASE, build_version, distribution_version
+from tests.cluster.places import REPOSITORY
+
+
+def version_in(folder):
+    return runpy.run_path(str(folder / "fedcore/version.py"))["build_version"]()
+
+
+def test_the_version_is_normalized_and_starts_with_the_release(monkeypatch):
+    version = Version(fedcore.__version__)
+    assert (str(version), version.public) == (build_version(), RELEASE)
+    assert version.local
+    monkeypatch.setenv("FEDCORE_RELEASE", "1")
+    assert distribution_version() == RELEASE
+
+
+def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path):
+    for package in ("fedcore", "operator/fedcore_operator"):
+        shutil.copytree(REPOSITORY / package, tmp_path / package.rpartition("/")[2], ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+    versions = [version_in(tmp_path)]
+    assert versions == [version_in(REPOSITORY)]
+    for name in ("fedcore/text.py", "fedcore_operator/errors.py", "fedcore/new.py"):
+        with (tmp_path / name).open("a") as file:
+            file.write("\n")
+        versions.append(version_in(tmp_path))
+    assert len(set(versions)) == 4
+
+
+def test_imports_do_not_compute_it():
+    code = "import fedcore.cli.main, fedcore.worker.worker, fedcore.coordinator.main; assert not fedcore.version._known"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.long
+def test_the_source_distribution_and_its_wheel_have_the_version_of_the_checkout(tmp_path):
+    command = [sys.executable, "-m", "uv", "build", "--quiet", "--out-dir", tmp_path, REPOSITORY]
+    subprocess.run(command, check=True, env={**os.environ, "CC": "none"})
+    version = version_in(REPOSITORY)
+    assert (tmp_path / f"fedcore_fl-{version}.tar.gz").exists()
+    with zipfile.ZipFile(tmp_path / f"fedcore_fl-{version}-py3-none-any.whl") as wheel:
+        wheel.extractall(tmp_path / "installed")
+    assert version_in(tmp_path / "installed") == version
