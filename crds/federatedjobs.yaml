@@ -361,6 +361,32 @@ spec:
                           exclusiveMaximum: true
                       required: [name, indexes]
                     x-kubernetes-list-type: atomic
+                  code:
+                    description: The code that the sites must have. Can be changed while the job runs.
+                    type: object
+                    default:
+                      files: {}
+                      mayDiffer: []
+                    properties:
+                      files:
+                        description: Checksums of the task's Python files, as written by ``fedcore site invite``. If empty, the code that most sites have counts.
+                        type: object
+                        maxProperties: 201
+                        default: {}
+                        additionalProperties:
+                          type: string
+                          pattern: ^[0-9a-f]{16}$
+                          maxLength: 16
+                      mayDiffer:
+                        description: Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so ``["*"]`` allows any code.
+                        type: array
+                        maxItems: 64
+                        default: []
+                        items:
+                          type: string
+                          minLength: 1
+                          maxLength: 128
+                        x-kubernetes-list-type: atomic
                   maxSamples:
                     description: 'Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker''s weight in the mean,
 

@@ -71,6 +71,11 @@ def public_text(key: Ed25519PrivateKey) -> str:
     return PREFIX + base64.b64encode(raw).decode()
 
 
+def show_fingerprint(text: str) -> str:
+    """Return 160 bits of a text's SHA-256 in groups of four digits, for people to compare by phone."""
+    return " ".join(re.findall("....", hashlib.sha256(text.encode()).hexdigest()[:40]))
+
+
 def read_public(text: str) -> Ed25519PublicKey:
     """Parse a public key.
 

@@ -1,20 +1,23 @@
 """``fedcore init``: create a project from one of the ``templates``.
 
 A template is a folder with a job that runs out of the box. The project gets its files, and those of ``templates/common``, in which
-``$name`` and ``$version`` are replaced.
+``$name``, ``$version`` and ``$dependencies`` are replaced.
 """
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 import sys
+import unicodedata
 from pathlib import Path
 from string import Template
 
-from fedcore.version import __version__
+from fedcore.version import RELEASE
 
 DEFAULT = "numpy"
-_NAME = re.compile(r"[a-z]([-a-z0-9]{0,43}[a-z0-9])?")
+_NAME_CHARS = 45
 _FOLDER = Path(__file__).parent / "templates"
 _COPY_TABLES = (
     "# The made-up tables. Mount real data instead of copying it into an image.\nCOPY *.csv /opt/data/\nENV FEDCORE_DATA=/opt/data\n"
@@ -29,45 +32,55 @@ def templates() -> dict[str, str]:
     return {path.parent.name: path.read_text(encoding="utf-8").partition("\n")[0].strip('"#. ') for path in files}
 
 
-def init(name: str, directory: Path, template: str = DEFAULT) -> int:
-    """Create the project ``directory / name`` and print how to run it.
+def job_name(folder: str) -> str:
+    """Return a name for the job and the package in a folder, such as ``my-project`` for ``My_Project``."""
+    letters = "".join(sign for sign in unicodedata.normalize("NFKD", folder) if not unicodedata.combining(sign))
+    name = "-".join(re.findall("[a-z0-9]+", letters.lower()))
+    return (name if name[:1].isalpha() else f"job-{name}")[:_NAME_CHARS].rstrip("-")
 
-    Return the exit code: 0, 1 if the files cannot be written, 2 if name or template is invalid or the directory exists and is not empty.
+
+def init(path: str, directory: Path, template: str = DEFAULT) -> int:
+    """Create the project ``directory / path`` and print how to run it. The job is named after its folder.
+
+    Return the exit code: 0, 1 if the files cannot be written, 2 if the template is unknown or the folder has other than hidden files.
     """
-    if not _NAME.fullmatch(name):
-        return _refuse(
-            f'invalid name "{name}"; use up to 45 lowercase letters, digits and "-", starting with a letter and not ending with "-"', 2
-        )
+    if not path:
+        return _refuse('the path is empty; use "." for the current directory', 2)
     known = templates()
     if template not in known:
         return _refuse(
             "\n  ".join([f'unknown template "{template}"; available templates:', *(f"{key:<16}{text}" for key, text in known.items())]), 2
         )
-    project = directory / name
+    project = directory / path
     try:
         if project.exists() and not project.is_dir():
             return _refuse(f"{project} exists and is not a directory", 2)
-        if project.is_dir() and any(project.iterdir()):
+        files = _files(job_name(project.resolve().name), template)
+        if project.is_dir() and any(one.name in files or not one.name.startswith(".") for one in project.iterdir()):
             return _refuse(f"{project} exists and is not empty; choose another name", 2)
         project.mkdir(parents=True, exist_ok=True)
-        files = _files(name, template)
         for file, text in files.items():
             (project / file).write_text(text, encoding="utf-8")
     except OSError as error:
         return _refuse(f"cannot write the project {project}: {error.strerror or error}", 1)
     print(f"created {project}: {', '.join(files)}")
-    install = f"pip install -r {project / 'requirements.txt'} && " if _missing(files.get("requirements.txt", "")) else ""
-    print(f"next: {install}fedcore run {project / 'job.yaml'}")
+    requirements, job = (shlex.quote(str(project / name)) for name in ("requirements.txt", "job.yaml"))
+    install = f"pip install -r {requirements} && " if _missing(files.get("requirements.txt", "")) else ""
+    print(f"next: {install}fedcore run {job}")
     return 0
 
 
 def _files(name: str, template: str) -> dict[str, str]:
     """Return the texts of a project's files, by their names."""
+    from fedcore.spec.loading import plain_type
+
     own = sorted(path for path in (_FOLDER / template).iterdir() if path.is_file())
     files = {path.name: path.read_text(encoding="utf-8") for path in own}
-    files["job.yaml"] = files["job.yaml"].replace(f"name: {template}\n", f"name: {name}\n", 1)
+    scalar = name if plain_type(name) == "str" else json.dumps(name)
+    files["job.yaml"] = files["job.yaml"].replace(f"name: {template}\n", f"name: {scalar}\n", 1)
+    values = {"name": name, "version": RELEASE, "dependencies": json.dumps(files.get("requirements.txt", "").splitlines())}
     for path in sorted((_FOLDER / "common").iterdir()):
-        files[path.stem] = Template(path.read_text(encoding="utf-8")).substitute(name=name, version=__version__)
+        files[path.stem] = Template(path.read_text(encoding="utf-8")).substitute(values)
     if "requirements.txt" in files:
         files["Dockerfile"] = re.sub(r"^# (?=USER|COPY|RUN)", "", files["Dockerfile"], flags=re.MULTILINE)
     if "train.py" in files:  # a script

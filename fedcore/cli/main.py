@@ -15,7 +15,7 @@ from fedcore.cli.hints import ARGUMENTS, HintingCommand, HintingGroup
 from fedcore.cli.init import DEFAULT, templates
 from fedcore.cli.site import app as site_app
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -61,7 +61,7 @@ def main() -> None:
 
 def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's form of a callback
     if wanted:
-        print(f"fedcore {__version__}")
+        print(f"fedcore {build_version()}")
         raise typer.Exit
 
 
@@ -442,16 +442,16 @@ def validate(
 )
 def init(
     *,
-    name: Annotated[str, typer.Argument(help="Name of the project and of its job.")],
+    path: Annotated[str, typer.Argument(help="New or empty folder for the project. The job is named after it.")],
     template: Annotated[str, typer.Option("--template", "-t", help="Template to start from; see the list below.")] = DEFAULT,
     directory: Annotated[Path | None, typer.Option("--directory", "-C", help="Parent directory. Default: the current one.")] = None,
 ) -> None:
-    """Create a project from a template: task.py, job.yaml, Dockerfile and README."""
+    """Create a project from a template: task.py, job.yaml, pyproject.toml, Dockerfile and README."""
     from pathlib import Path as RealPath
 
     from fedcore.cli.init import init as init_now
 
-    raise typer.Exit(init_now(name, directory or RealPath(), template))
+    raise typer.Exit(init_now(path, directory or RealPath(), template))
 
 
 @_command(epilog="Example: [bold]fedcore crd | kubectl apply -f -[/bold]")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
+import threading
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from fedcore.spec import Site, Spec
 
 _USAGE = 2
+_ASK_SECONDS = 0.5
 _SURVIVAL_COUNTS = (
     "survival curves reveal the number of events in each time bin, which may be 1. No threshold applies, and secure aggregation hides "
     "only the site, not the record"
@@ -29,7 +32,7 @@ _HISTOGRAMS = (
     "hides only the site, not the record"
 )
 
-app = typer.Typer(no_args_is_help=True, help="Participate in other organizations' jobs, with your own key and policy.")
+app = typer.Typer(no_args_is_help=True, help="Invite other organizations to a job, or take part in theirs with your own key and policy.")
 
 
 @contextmanager
@@ -40,6 +43,123 @@ def _reporting() -> Iterator[None]:
     except ValueError as error:
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(_USAGE) from None
+
+
+_HubDir = Annotated[Path, typer.Option("--hub-dir", help="Directory with the hub's keys and its job.")]
+_Replace = Annotated[bool, typer.Option("--replace", help="Accept a new key for a site that has one already.")]
+_HUB = Path("hub")
+
+
+@app.command(
+    cls=HintingCommand, epilog="Example: [bold]fedcore site invite study --address https://fl.example.org:8470 --sites a,b,c[/bold]"
+)
+def invite(
+    *,
+    job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="Job file, or the folder of a project.")],
+    address: Annotated[str, typer.Option(metavar="URL", help="Where the sites reach the hub, as https://HOST:PORT.")],
+    sites: Annotated[str, typer.Option(metavar="NAME,...", help="Sites, with one worker each. Default: those in the job.")] = "",
+    assignments: Annotated[
+        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+    ] = None,
+    gateway_key: Annotated[str, typer.Option(metavar="ed25519:...", help="Public key of a cluster's gateway, if that is the hub.")] = "",
+    ca_file: Annotated[Path | None, typer.Option(help="CA certificates of the gateway, unless the sites' systems trust it.")] = None,
+    hub_dir: _HubDir = _HUB,
+    update: Annotated[bool, typer.Option("--update", help="Replace the hub's job and invitation. All keys are kept.")] = False,
+) -> None:
+    """As the organizer, create a hub's keys and certificate, and one invitation for all sites. The invitation contains no secret."""
+    from fedcore.cli.validate import find_job_file, read_project
+    from fedcore.sites.hub_directory import HubDirectory
+    from fedcore.spec.loading import InvalidJobError
+
+    with _reporting():
+        if wrong := [text for text in assignments or () if "=" not in text]:
+            raise ValueError(f'--set: "{wrong[0]}" is not PATH=VALUE')
+        file, names = find_job_file(job), [name.strip() for name in sites.split(",") if name.strip()]
+        try:
+            draft = read_project(file, [text.partition("=")[::2] for text in assignments or ()])
+            made = HubDirectory(hub_dir).invite(draft, file.parent, address, names, gateway_key=gateway_key, ca_file=ca_file, update=update)
+        except InvalidJobError as error:
+            raise ValueError(str(error)) from None
+    spec = made.parsed_job.spec
+    if not spec.workers.code.files and "*" not in spec.workers.code.may_differ:
+        print(f"warning: {spec.task.worker_entrypoint} was not found here, so sites compare their code with each other", file=sys.stderr)
+    print(f"created {made.file_name}; send it to {', '.join(site.name for site in spec.workers.sites)}, along with the task's code")
+    print(f"fingerprint of the invitation: {made.fingerprint}")
+    print(f"next, with their replies: fedcore site {'admit' if gateway_key else 'serve'} *.reply")
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site join study.invitation hospital-a --data /data/study[/bold]")
+def join(
+    *,
+    invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
+    name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
+    data: Annotated[Path | None, typer.Option(help="File or folder with this site's data for the job.")] = None,
+    reveal: Annotated[str, typer.Option(metavar="METRIC,...", help="Metrics that may leave the site. Default: none.")] = "",
+    update: Annotated[bool, typer.Option("--update", help="Change the policy that is here, and keep a copy of it.")] = False,
+) -> None:
+    """As a site, create a key, a policy that allows the job of an invitation, and a reply for the organizer, all in this folder.
+
+    Nothing is sent, and the job still needs approval. The private key, NAME.key, never leaves the site.
+    """
+    from fedcore.auth.keys import show_fingerprint
+    from fedcore.sites.invitation import Invitation
+    from fedcore.sites.joining import join_job
+    from fedcore.text import printable
+
+    with _reporting():
+        given = Invitation.read(invitation)
+        metrics = [metric.strip() for metric in reveal.split(",") if metric.strip()]
+        reply, problems = join_job(given, name, _POLICY, data=data, metrics=metrics, update=update)
+    print(printable(f"{_POLICY} allows the job {given.parsed_job.name} at {given.address}; {name}.key is your private key"))
+    print(f"fingerprint of the invitation: {given.fingerprint}\nfingerprint of your key:       {show_fingerprint(reply.public_key)}")
+    for problem in problems:
+        print(printable(f"warning: the site cannot take part yet: {problem}"), file=sys.stderr)
+    print(f"next: send {name}.reply to the organizer, compare the fingerprints by phone, and run fedcore site run --ask")
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site admit *.reply[/bold]")
+def admit(
+    *,
+    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="Replies of the sites.")],
+    hub_dir: _HubDir = _HUB,
+    replace: _Replace = False,
+) -> None:
+    """As the organizer, add the public keys from the sites' replies to the hub's job."""
+    from fedcore.auth.keys import show_fingerprint
+    from fedcore.sites.hub_directory import HubDirectory
+
+    hub = HubDirectory(hub_dir)
+    with _reporting():
+        sites = hub.admit(replies, replace=replace)
+    print(f"fingerprints of the keys in {hub.job}:")
+    for site in sites:
+        print(f"  {site.name:<16} {show_fingerprint(site.public_key) if site.public_key else 'no reply yet'}", flush=True)
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site serve *.reply[/bold]")
+def serve(
+    *,
+    replies: Annotated[list[Path] | None, typer.Argument(metavar="[REPLY...]", help="Replies that have not been admitted yet.")] = None,
+    hub_dir: _HubDir = _HUB,
+    replace: _Replace = False,
+    run_dir: Annotated[
+        Path | None, typer.Option(help="Output directory; a run in it is resumed. Default: run in the hub's directory.")
+    ] = None,
+) -> None:
+    """As the organizer, admit the sites' replies and start the coordinator of the hub's job.
+
+    Other options of fedcore coordinator are read from their environment variables, such as FEDCORE_PORT.
+    """
+    from fedcore.cli.process_command import coordinator_app
+    from fedcore.sites.hub_directory import HubDirectory
+
+    if replies:
+        admit(replies=replies, hub_dir=hub_dir, replace=replace)
+    with _reporting():
+        arguments, variables = HubDirectory(hub_dir).coordinator_options()
+    for name, value in variables.items():
+        os.environ.setdefault(name, value)
+    coordinator_app()([*arguments, f"--run-dir={run_dir or hub_dir / 'run'}"], prog_name="fedcore site serve")
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site init hospital-a[/bold]")
@@ -128,12 +248,62 @@ def run(
     state_dir: _StateDir = _STATE,
     ca_file: _CaFile = None,
     insecure: _Insecure = False,
+    ask: Annotated[bool, typer.Option("--ask", help="Show each job that needs approval, and ask for it in this terminal.")] = False,
 ) -> None:
     """Participate in every job that includes this site and that its policy allows, until Ctrl-C. Only outbound connections are made."""
-    from fedcore.sites.runner import SiteRunner
+    from fedcore.sites.runner import JOBS, SiteRunner
 
     with _reporting():
-        SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)).run()
+        runner = SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure))
+        if ask:
+            (state_dir / JOBS).unlink(missing_ok=True)  # its offers are from the last start
+            threading.Thread(target=_ask_for_approvals, args=(state_dir,), name="approvals", daemon=True).start()
+        runner.run()
+
+
+def _ask_for_approvals(state_dir: Path) -> None:
+    """Ask once about each job that waits, and again if its terms change. Return at the end of the input."""
+    asked: dict[str, object] = {}
+    while True:
+        time.sleep(_ASK_SECONDS)
+        try:
+            waiting = [job for job in _read_jobs(state_dir)["jobs"] if job["state"] == "waiting"]
+        except (OSError, ValueError):
+            continue
+        before, asked = asked, {job["id"]: (job["offer"]["specSha256"], job["codeSha256"], job["why"]) for job in waiting}
+        for job in (job for job in waiting if before.get(job["id"]) != asked[job["id"]]):
+            answer = _read_answer(f"{_terms(job, 'waiting', job['why'])}\nTake part? [y/N]: ")
+            if answer is None or answer.lower() not in {"y", "yes"}:
+                print(f"not approved; to approve it later, run fedcore site approve {job['id']}", flush=True)
+                if answer is None:
+                    return
+                continue
+            try:
+                _record_approval(state_dir, job)
+                print("approved", flush=True)
+            except OSError as error:
+                print(f"error: cannot record the approval in {state_dir}: {error.strerror}", file=sys.stderr)
+
+
+def _read_answer(question: str) -> str | None:
+    """Return a line of input, or None at its end. It bypasses `sys.stdin`, whose lock would keep the interpreter from exiting."""
+    import termios
+
+    if os.isatty(0):
+        termios.tcflush(0, termios.TCIFLUSH)  # what was typed earlier is no answer to this question
+    print(question, end="", flush=True)
+    line = b""
+    while (byte := os.read(0, 1)) not in {b"", b"\n"}:
+        line += byte
+    return line.decode(errors="replace").strip() if line or byte else None
+
+
+def _record_approval(state_dir: Path, job: Mapping[str, Any]) -> None:
+    from fedcore.report.run_directory import write_json
+    from fedcore.sites.runner import APPROVALS, Approval, read_approvals
+
+    approval = Approval(job["offer"]["specSha256"], job["codeSha256"], time.time(), job.get("files"))
+    write_json(state_dir / APPROVALS, {**read_approvals(state_dir), job["id"]: approval})
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site unit --key hospital-a.key > fedcore-site.service[/bold]")
@@ -147,9 +317,12 @@ def unit(
     ca_file: _CaFile = None,
     insecure: _Insecure = False,
 ) -> None:
-    """Print a systemd unit that runs fedcore site run with the same options, as the current user."""
-    import getpass
+    """Print a systemd unit that runs fedcore site run with the same options, as the current user.
 
+    It keeps the proxy, path and certificate settings of this shell. Those with a password go into a file in the state directory that only
+    you can read.
+    """
+    from fedcore.sites.unit import make_unit
     from fedcore.supervision.processes import COMMAND
 
     with _reporting():
@@ -168,31 +341,11 @@ def unit(
     arguments += [] if settings.hub is None else ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
     arguments += [] if ca_file is None else ["--ca-file", ca_file.absolute()]
     arguments += ["--insecure"] if insecure else []
-    command = " ".join(_quoted(str(argument)) for argument in arguments)
-    print(f"""\
-[Unit]
-Description=FedCore site {settings.site}
-Wants=network-online.target
-After=network-online.target
-
-[Service]
-ExecStart={command}
-User={getpass.getuser()}
-Restart=always
-RestartSec=10
-KillMode=mixed
-NoNewPrivileges=true
-PrivateTmp=true
-ProtectSystem=full
-
-[Install]
-WantedBy=multi-user.target""")
-
-
-def _quoted(argument: str) -> str:
-    """Quote an argument for systemd, which expands variables and specifiers."""
-    escaped = argument.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return f'"{escaped}"' if " " in argument else escaped
+    with _reporting():
+        text, secrets = make_unit(settings.site, [str(argument) for argument in arguments], os.environ, state_dir.absolute())
+    if secrets is not None:
+        print(f"wrote the settings with a password to {secrets}", file=sys.stderr)
+    print(text)
 
 
 def _settings(
@@ -221,6 +374,8 @@ def _settings(
             raise ValueError(error.errors()[0]["msg"].removeprefix("Value error, ")) from None
         if chosen is None:
             raise ValueError(f"pass --hub-key, or list {hub} and its key under hubs in {policy}")
+        if (listed := hubs.get(chosen.url)) is not None and listed.key == chosen.key:
+            chosen = listed
     elif not hubs:
         raise ValueError(f"pass --hub and --hub-key, or list hubs in {policy}")
     for one in hubs.values() if chosen is None else [chosen]:
@@ -256,8 +411,7 @@ def approve(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Approve a pending job. This pins its terms, its code and the keys of its partners. If they change, it needs approval again."""
-    from fedcore.report.run_directory import write_json
-    from fedcore.sites.runner import APPROVALS, Approval, read_approvals
+    from fedcore.sites.runner import read_approvals
 
     with _reporting():
         found = [one for one in _read_jobs(state_dir)["jobs"] if job in {one["id"], one["offer"]["name"], _title(one)}]
@@ -269,8 +423,7 @@ def approve(
         print(_terms(chosen, "waiting", chosen["why"] if chosen["id"] in read_approvals(state_dir) else ""))
         if not yes:
             typer.confirm("Take part?", abort=True)
-        approval = Approval(chosen["offer"]["specSha256"], chosen["codeSha256"], time.time(), chosen.get("files"))
-        write_json(state_dir / APPROVALS, {**read_approvals(state_dir), chosen["id"]: approval})
+        _record_approval(state_dir, chosen)
     print("approved")
 
 
@@ -429,7 +582,11 @@ def _describe_cohort(job: Mapping[str, Any]) -> list[tuple[str, str]]:
             f"{cohort.smallest} of {cohort.organizations} organizations. If a site misses a round, the difference between two sums "
             "approximates its update; to prevent that, all partners need members: all in their policies"
         )
-    return [*(("" if position else "partners", text) for position, text in enumerate(partners)), ("smallest sum", smallest)]
+    return [
+        *(("" if position else "partners", text) for position, text in enumerate(partners)),
+        ("smallest sum", smallest),
+        ("fingerprint", f"{cohort.fingerprint} (every partner must see the same; compare by phone)"),
+    ]
 
 
 def _warning(offer: Mapping[str, Any]) -> str | None:

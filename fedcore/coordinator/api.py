@@ -40,8 +40,10 @@ from fedcore.protocol.messages import (
     UploadReply,
 )
 from fedcore.protocol.reasons import Rejection, Result
+from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer, SiteReport, sign_offers
 from fedcore.tensors.validation import Rejected
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,6 +84,7 @@ class Api:
         self._runtime = runtime
         self._job = job
         self._site_reports: dict[str, SiteReport] = {}
+        self._code = CodeReports()
         self._contested: Counter[str] = Counter()
         """By site: registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key
@@ -173,6 +176,7 @@ class Api:
             uid=engine.run_id,
             name=self._job,
             coordinator_key=hub.public,
+            code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
             phase=str(engine.phase),
             restarts=self._runtime.event_log.resume,
             contested=self._contested[site.name],
@@ -191,6 +195,8 @@ class Api:
             if fault.code == FaultCode.NAME_IN_USE and hello.token.startswith(SITE):
                 self._contested[hello.token.split("/")[1]] += 1
             log_repeated("registration_refused", "" if identity is None else identity.name, reason=fault.message[:_LOGGED_CHARS])
+            if fault.code == FaultCode.BAD_REQUEST and (identity is not None or not self._token_key) and (versions := _versions(hello)):
+                raise RpcFaultError(fault.code, f"{fault.message} ({versions})") from None
             raise
         self._runtime.uploads.keep(self.authenticate)
         return welcome
@@ -398,6 +404,12 @@ class Api:
             )
         self._runtime.handle(msg.RejectUpload(session, round_number, rejected.reason, rejected.detail, size_bytes))
         return UploadRefusal(status, UploadReply(result=str(Result.REJECTED), reason=f"{rejected.reason}: {rejected.detail}"))
+
+
+def _versions(hello: Hello) -> str:
+    """Name both versions of FedCore if they differ, since that may be why a worker is refused."""
+    theirs = hello.client.removeprefix("fedcore/")
+    return "" if theirs in {hello.client, build_version()} else f"the worker has FedCore {theirs}, the coordinator {build_version()}"
 
 
 def _as_proven(hello: Hello, identity: Identity | None) -> Hello:

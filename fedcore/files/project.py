@@ -18,6 +18,8 @@ IGNORE_FILES = (".gitignore", ".fedcoreignore")
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".dylib", ".sh")
 _IGNORED = (".*", "*.key", "*.pem", "*.crt", "*.token", "*.log", "nohup.out", "lightning_logs/", "mlruns/", "wandb/")
 """Hidden files, keys and logs. An ignore file can bring them back."""
+_LETTERS = ("*.invitation", "*.reply")
+"""What an organizer and its sites send each other."""
 _TOOL_FOLDERS = frozenset({".git", ".hg", ".svn", ".jj", ".ipynb_checkpoints", "__pycache__"})
 _TOOL_MARKERS = frozenset({"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"})
 """A folder that contains one of these is an environment or a cache."""
@@ -85,7 +87,7 @@ def walk_project(folder: Path, *, ignored_code: bool = False, also_ignore: Colle
             if (needed or not (ignored or real / name in also_ignore or _is_ignored(here / name, "", rules))) and entry.is_file():
                 yield here / name
 
-    return walk(folder, ((folder, GitIgnoreSpec.from_lines(_IGNORED)),), frozenset(), ignored=False)
+    return walk(folder, ((folder, GitIgnoreSpec.from_lines(_IGNORED + _LETTERS)),), frozenset(), ignored=False)
 
 
 def is_code(name: str) -> bool:

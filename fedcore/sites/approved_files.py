@@ -35,8 +35,8 @@ MAX_FILE_BYTES = 2**20
 OUTPUTS = ".fedcore-outputs"
 """Folder in a project that records which files its workers have created."""
 _CHECKPOINTS = (".ckpt", ".h5", ".keras", ".pt", ".pth", ".safetensors")
-_NOT_PROJECT = ("job.yaml", "fedcore-site.service")
-"""The terms of a job are approved separately, and the unit is the site's."""
+_NOT_PROJECT = ("job.yaml", "fedcore-site.service", "site.yaml.old")
+"""The terms of a job are approved separately, and the others are the site's."""
 _SHOWN = 5
 
 
@@ -51,6 +51,8 @@ class ApprovedFiles:
     """Why a file of the project is not covered, by its path. Ignored files are not listed."""
     installed: bool = False
     """Whether the files were installed by a package manager."""
+    paths: dict[str, Path] = field(default_factory=dict, compare=False)
+    """Where each file is, by the same names."""
 
     @property
     def sha256(self) -> str:
@@ -80,14 +82,15 @@ def read_approved_files(entrypoint: str, search_dir: Path | None = None, own_fil
     try:
         if (project.folder / name).resolve() == Path(__file__).resolve().parents[1]:  # FedCore's library differs by machine
             files = {relative: path for relative, path in _list(project.folder / name) if path.name != LIBRARY}
-            return ApprovedFiles(project.folder, _hash_all(files, bytecode=False), installed=True)
+            return ApprovedFiles(project.folder, _hash_all(files, bytecode=False), installed=True, paths=files)
         if _is_library_folder(project.folder):
             files = dict(_list_modules(project, name))
-            return ApprovedFiles(project.folder, _hash_all(files), installed=True)
+            return ApprovedFiles(project.folder, _hash_all(files), installed=True, paths=files)
         files, left_out = _list_folder(project.folder, own_files)
         elsewhere = {relative: path for relative, path in _list_modules(project, name) if not path.is_relative_to(project.folder)}
         files |= {path.relative_to(project.folder).as_posix(): path for path in project.paths if path.is_file()}  # even if it is ignored
-        return ApprovedFiles(project.folder, _hash_all(files | {_unused(key, files): path for key, path in elsewhere.items()}), left_out)
+        files |= {_unused(key, files): path for key, path in elsewhere.items()}
+        return ApprovedFiles(project.folder, _hash_all(files), left_out, paths=files)
     except OSError as error:
         raise ValueError(f"cannot read the project of {entrypoint}: {error.filename}: {error.strerror}") from None
 
@@ -199,6 +202,13 @@ def _is_library_folder(folder: Path) -> bool:
     """Return whether a folder holds the standard library or installed packages, which are not one project."""
     standard = Path(sysconfig.get_path("stdlib"))
     return folder.name in {"site-packages", "dist-packages"} or folder.resolve() in {standard.resolve(), standard.resolve() / "lib-dynload"}
+
+
+def foreign_modules(project: ApprovedFiles, entrypoint: str) -> set[str]:
+    """Return the top-level modules of FedCore and of other distributions that ``pip install --target`` has put into a project's folder."""
+    own = entrypoint.partition(":")[0].partition("/")[0].partition(".")[0]
+    found = [] if project.folder is None else _read_distributions(project.folder, _stamp(project.folder), editable=False)
+    return {"fedcore"}.union(*(modules for modules in found if own not in modules))
 
 
 def _list_modules(project: Project, name: str) -> Iterator[tuple[str, Path]]:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Annotated, Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, computed_field
 from pydantic.alias_generators import to_camel
 
-from fedcore.auth.keys import is_signed, read_public
+from fedcore.auth.keys import is_signed, read_public, show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
 
@@ -69,9 +70,35 @@ class CohortTerms(_Message):
         return {index: keys.get(index, ORGANIZER) for index in range(self.workers)}
 
     @property
+    def fingerprint(self) -> str:
+        """What the sites read to each other to verify that all of them were given the same keys."""
+        return show_fingerprint(json.dumps([self.workers, sorted((one.name, one.indexes, one.public_key or "") for one in self.sites)]))
+
+    @property
     def organizations(self) -> int:
         """Number of sites, plus the organizer if it has workers."""
         return len(self.sites) + (ORGANIZER in self.roster.values())
+
+
+class ExpectedCode(_Message):
+    """The code that a site must have (`fedcore.sites.same_code`)."""
+
+    may_differ: tuple[str, ...] = ()
+    """Patterns of the files that are not compared."""
+    files: dict[str, str] = {}
+    """Checksum of each file, by its path."""
+    pinned: bool = False
+    """Whether the job names these files. Otherwise they are those of most sites, such as ``site``."""
+    site: str = Field("", max_length=45)
+    reported: str = ""
+    """Checksum of the report that the hub has from the site that gets the offer."""
+
+    @classmethod
+    def of(cls, spec: Spec) -> Self:
+        """Return what the job itself says."""
+        code = spec.workers.code
+        files = {name: one for name, one in code.files.items() if not any(fnmatchcase(name, pattern) for pattern in code.may_differ)}
+        return cls(may_differ=code.may_differ, files=files, pinned=bool(code.files))
 
 
 class Offer(_Message):
@@ -104,6 +131,8 @@ class Offer(_Message):
     """Set if workers train with differential privacy."""
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked and without noise."""
+    code: ExpectedCode | None = None
+    """None if the hub is too old to compare code."""
     phase: str = ""
     restarts: int = 0
     """How often the run has been resumed, if the hub is its coordinator."""
@@ -121,6 +150,17 @@ class Offer(_Message):
         terms += [list(self.methods)] if self.methods else []
         terms += ["evaluate only"] if self.evaluate_only else []
         return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
+
+    def lists(self, site: str, public_key: str) -> bool:
+        """Return whether exactly the offered slots have this site's name and key among the partners, if there are any.
+
+        Otherwise, sites with the same fingerprint could still share a false key for one of them.
+        """
+        if self.cohort is None:
+            return True
+        own = [(one.public_key, set(one.indexes)) for one in self.cohort.sites if one.name == site and one.indexes]
+        others = {index for one in self.cohort.sites if one.name != site for index in one.indexes}
+        return own == ([(public_key, set(self.indexes))] if self.indexes else []) and others.isdisjoint(self.indexes)
 
     @classmethod
     def of(cls, spec: Spec, site: Site | None, **more: Any) -> Self:
@@ -149,6 +189,8 @@ class SiteReport(_Message):
     """Version of FedCore at the site."""
     refused: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=MAX_REASON_CHARS)]] = Field({}, max_length=1000)
     """Why the site declines a job, keyed by the job's UID."""
+    code: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=1000)
+    """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
 
 
 _OFFERS = TypeAdapter(tuple[Offer, ...])

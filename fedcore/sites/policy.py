@@ -54,6 +54,8 @@ class HubAddress(Model):
     """Address of the hub."""
     key: Annotated[str, Field(min_length=1), AfterValidator(check_public)]
     """Public key of the hub."""
+    ca_file: Path | None = None
+    """CA certificates to trust for this hub instead of the system's. Relative paths are resolved against the policy file."""
 
 
 class WorkLimits(Model):
@@ -362,7 +364,8 @@ def _located(policy: SitePolicy, file: Path) -> SitePolicy:
         return rule.model_copy(update={"data": data, "roster": located(rule.roster), "privacy": privacy, "relay": relay})
 
     jobs = tuple(map(located_rule, policy.jobs))
-    return policy.model_copy(update={"jobs": jobs, "audit": located(policy.audit), "own_files": tuple(own)})
+    hubs = tuple(hub.model_copy(update={"ca_file": located(hub.ca_file)}) for hub in policy.hubs)
+    return policy.model_copy(update={"hubs": hubs, "jobs": jobs, "audit": located(policy.audit), "own_files": tuple(own)})
 
 
 AuditEvent: TypeAlias = Literal["approved", "called", "contested", "ended", "refused", "registered", "sent", "waiting"]

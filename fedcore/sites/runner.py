@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from fedcore.auth.keys import public_text, read_site_key
 from fedcore.client.exit_status import ExitReason, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.files.fingerprint import fingerprint, hash_file
@@ -31,11 +32,12 @@ from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_a
 from fedcore.sites.identity import prove_identity
 from fedcore.sites.offers import Offer, SiteReport, read_offers
 from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, read_policy, write_audit
+from fedcore.sites.same_code import DIFFERS, find_difference, read_code
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
 from fedcore.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.transport.http import HttpClient
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -186,8 +188,16 @@ class _HubWatcher(threading.Thread):
         self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
         """The offers, or None and why there are none."""
         self.refused: Mapping[str, str] = {}
+        self._code: Mapping[str, str] = {}
+        self._news = threading.Event()
         self._settings = settings
-        self._client = HttpClient(hub.url + HUB_PATH, settings.ca_file)
+        self._client = HttpClient(hub.url + HUB_PATH, settings.ca_file or hub.ca_file)
+
+    def report_code(self, code: Mapping[str, str]) -> None:
+        """Set `SiteReport.code`, and poll at once if it has changed, because no worker starts before the hub has compared it."""
+        if code != self._code:
+            self._code = code
+            self._news.set()
 
     def run(self) -> None:
         while True:
@@ -195,11 +205,12 @@ class _HubWatcher(threading.Thread):
                 self.answer = (self._ask(), "")
             except (TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError) as error:
                 self.answer = (None, str(error))
-            time.sleep(_POLL_SECONDS)
+            self._news.wait(_POLL_SECONDS)
+            self._news.clear()
 
     def _ask(self) -> tuple[Offer, ...]:
         token = prove_identity(self._client, self._settings.key, self._settings.site, 0, 0, self.hub.key)
-        report = SiteReport(version=__version__, refused=dict(self.refused)).model_dump(by_alias=True)
+        report = SiteReport(version=build_version(), refused=dict(self.refused), code=dict(self._code)).model_dump(by_alias=True)
         return read_offers(self.hub.key, token, self._client.call("fedcore.jobs", (token, report)))
 
 
@@ -219,6 +230,10 @@ class _Job:
     """Checksum of those files."""
     unreadable: str = ""
     """Why they cannot be read."""
+    code: str = ""
+    """What the hub is told about the task's files, as JSON; empty unless the policy allows the job."""
+    compared: bool = False
+    """Whether that is known to be the code that the job expects."""
     scanned: object = None
     """The entrypoint and the site's own files at the last scan of the project."""
     next_scan: float = 0.0
@@ -327,11 +342,12 @@ class SiteRunner:
                 self._judge(job, approvals.get(job.id))
         for watcher in self._watchers.values():
             refused = {
-                job.offer.uid: _REASONS_FOR_HUB[job.state]
+                job.offer.uid: job.why if job.code and job.state == "refused" else _REASONS_FOR_HUB[job.state]
                 for job in self._jobs.values()
                 if job.hub == watcher.hub and job.state in _REASONS_FOR_HUB
             }
             watcher.refused = refused
+            watcher.report_code({job.offer.uid: job.code for job in self._jobs.values() if job.hub == watcher.hub and job.code})
         self._write_jobs()
 
     def _read_policy(self) -> None:
@@ -432,6 +448,7 @@ class SiteRunner:
             decision = decide(policy, offer, job.installed, approval, started=self._started, deviated=job.deviated)
         if decision.why == _CODE_CHANGED and approval is not None and approval.files:
             decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
+        decision = self._check_partners(job, decision)
         if decision[:2] != (job.state, job.why):
             job.state, job.why = decision[:2]
             log_event("job", name=offer.name, state=job.state, why=job.why or None)
@@ -454,9 +471,29 @@ class SiteRunner:
                     )
                 write_atomically(self._directory / job.id / "policy.json", wanted)
             job.policy, job.supervisor = wanted, _supervisor()
-        if decision.rule is not None and job.offered and not job.result:
+        if decision.rule is not None and job.compared and job.offered and not job.result:
             job.relay = decision.rule.relay
             self._supervise(job, WorkersWanted(tuple(offer.indexes)))
+
+    def _check_partners(self, job: _Job, decision: SiteDecision) -> SiteDecision:
+        """Refuse a job whose other sites have other code, or are given a false key for this site."""
+        offer, expected = job.offer, job.offer.code
+        job.code, job.compared = "", expected is None
+        if decision.state == "refused":
+            return decision
+        try:
+            if offer.cohort is not None and not offer.lists(self._settings.site, public_text(read_site_key(self._settings.key))):
+                return SiteDecision("refused", "its list of partners has another key or other slots for this site")
+            if expected is None:
+                return decision
+            code = read_code(job.files, offer.entrypoint, expected.may_differ)
+        except ValueError as error:
+            return SiteDecision("refused", str(error))
+        difference = find_difference(expected, code)
+        if difference is None and job.state == "refused" and job.why.startswith(DIFFERS):
+            difference = job.why
+        job.code, job.compared = json.dumps(code), difference == ""
+        return SiteDecision("refused", difference) if difference else decision
 
     def _start(self, job: _Job, worker: str) -> None:
         settings, offer, relay, folder = self._settings, job.offer, job.relay, self._directory / job.id
@@ -470,7 +507,7 @@ class SiteRunner:
         arguments += ["--site", settings.site, "--site-key", str(settings.key.absolute()), "--index", str(index)]
         arguments += ["--job", offer.name, "--entrypoint", offer.entrypoint, "--policy", str(folder / "policy.json")]
         arguments += ["--state-dir", str(folder / STATE)]
-        arguments += [] if settings.ca_file is None else ["--ca-file", str(settings.ca_file.absolute())]
+        arguments += [] if (ca_file := settings.ca_file or job.hub.ca_file) is None else ["--ca-file", str(ca_file.absolute())]
         arguments += ["--insecure"] if settings.insecure else []
         arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []  # one copy is enough
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._directory)}

@@ -356,6 +356,17 @@ def _shared(sites: Sequence[Site]) -> list[str]:
     return problems
 
 
+class SiteCode(Model):
+    """The code that sites must have. A site whose code differs does not train until it matches."""
+
+    files: dict[Annotated[str, Field(max_length=128)], Annotated[str, Field(max_length=16, pattern="^[0-9a-f]{16}$")]] = Field(
+        {}, max_length=201
+    )
+    """Checksums of the task's Python files, as written by ``fedcore site invite``. If empty, the code that most sites have counts."""
+    may_differ: tuple[Annotated[str, Field(min_length=1, max_length=128)], ...] = Field((), max_length=64, strict=False)
+    """Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so ``["*"]`` allows any code."""
+
+
 class Workers(Model):
     """Number and pods of the workers."""
 
@@ -389,6 +400,8 @@ class Workers(Model):
     """Organizations that run their own workers. No pods are created for their slots. ``fedcore run`` starts all workers locally, to test
     the job.
     """
+    code: SiteCode = SiteCode()
+    """The code that the sites must have. Can be changed while the job runs."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker's weight in the mean,
     which a dishonest worker could otherwise dominate. If unset, there is no limit.

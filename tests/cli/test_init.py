@@ -3,15 +3,19 @@
 import os
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
 
 import pytest
 import yaml
 
 from fedcore.cli.init import _missing, init, templates
+from fedcore.sites.approved_files import read_approved_files
+from fedcore.sites.same_code import read_code
 from fedcore.spec.loading import load_job
 from fedcore.tasks.entrypoint_check import check_entrypoint
 
-FILES = {"task.py", "job.yaml", "Dockerfile", "README.md", "test_task.py"}
+FILES = {"task.py", "job.yaml", "Dockerfile", "README.md", "test_task.py", "pyproject.toml"}
 
 
 @pytest.fixture
@@ -99,11 +103,39 @@ def test_a_file_in_the_way_is_left_alone(tmp_path, capsys):
     assert "is not a directory" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["", "My-Project", "2nd", "a_b", "-a", "a-", "../up", "a/b", "a" * 46, "projekt\n"])
-def test_a_name_that_no_job_can_have_is_refused(tmp_path, capsys, name):
-    assert init(name, tmp_path) == 2
-    assert "invalid name" in capsys.readouterr().err
-    assert list(tmp_path.iterdir()) == []
+@pytest.mark.parametrize(
+    ("path", "name"),
+    [
+        (".", "here"),
+        ("a/b/My_Project", "my-project"),
+        ("../up/", "up"),
+        ("{}/Étude no. 2", "etude-no-2"),
+        ("2026", "job-2026"),
+        ("研究", "job"),
+        ("no", "no"),
+        ("a" * 44 + " b", "a" * 44),
+    ],
+)
+def test_any_path_gives_a_valid_job(tmp_path, monkeypatch, path, name):
+    (tmp_path / "here/.git").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "here")
+    folder = Path(path.format(tmp_path))
+    assert init(path.format(tmp_path), Path()) == 0
+    assert load_job(folder / "job.yaml").name == name
+    assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["name"] == f"fedcore-project-{name}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("template", "modules"), [("numpy", {"task.py"}), ("tables", {"task.py"}), ("lora", {"train.py"}), ("glm", set())])
+def test_pip_installs_the_code_of_a_project_and_none_of_its_data(tmp_path, template, modules):
+    assert init("my project", tmp_path, template) == 0
+    folder, target = tmp_path / "my project", tmp_path / "installed"
+    before = set(folder.iterdir())
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", target, folder], check=True)
+    assert {path.name for path in target.iterdir() if path.suffix != ".dist-info"} == modules
+    assert set(folder.iterdir()) == before
+    entrypoint = load_job(folder / "job.yaml").spec.task.worker_entrypoint
+    assert read_code(read_approved_files(entrypoint, target), entrypoint) == read_code(read_approved_files(entrypoint, folder), entrypoint)
 
 
 @pytest.mark.parametrize("name", ["a", "a1", "a" * 45])

@@ -60,6 +60,34 @@ def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
         assert (checked.returncode, "fedcore-site.service" in checked.stderr) == (0, False), checked.stderr
 
 
+def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, monkeypatch):
+    given = {
+        "https_proxy": 'http://me:pa$s"w%40rd@proxy:3128',
+        "HTTP_PROXY": "http://proxy:3128",
+        "no_proxy": "a, b",
+        "PYTHONPATH": "code:/it's 100%/$HOME",
+        "FEDCORE_DATA": "data",
+        "SSL_CERT_FILE": "/a\nExecStartPre=/b",
+        "AWS_SECRET_ACCESS_KEY": "unrelated",
+    }
+    for name, value in given.items():
+        monkeypatch.setenv(name, value)
+    code, said = site("unit")
+    secrets = tmp_path / "site/fedcore-site.env"
+    assert code == 0
+    assert set(said.splitlines()) >= {
+        "Environment=HTTP_PROXY=http://proxy:3128",
+        'Environment="no_proxy=a, b"',
+        f'Environment="PYTHONPATH={tmp_path}/code:/it\'s 100%%/$HOME"',
+        f"Environment=FEDCORE_DATA={tmp_path}/data",
+        'Environment="SSL_CERT_FILE=/a\\x0aExecStartPre=/b"',
+        f"EnvironmentFile={secrets}",
+    }
+    assert not any(secret in said for secret in ("me:pa", "unrelated"))
+    assert 'https_proxy="http://me:pa\\$s\\"w%40rd@proxy:3128"' in secrets.read_text().splitlines()
+    assert secrets.stat().st_mode & 0o777 == 0o600
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -31,6 +31,7 @@ from fedcore.report.run_directory import EVENTS, lock_run_dir, read_events
 from fedcore.report.run_directory import JOB as JOB_FILE
 from fedcore.tensors.roles import Role
 from fedcore.tensors.safetensors_header import Layout, Tensor, header_size
+from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
 from support.checksum import sum64
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator, until
@@ -260,6 +261,16 @@ def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
         assert (layout.names, layout.roles) == (("c", "a", "b"), {"b": Role.STATISTIC})
         np.testing.assert_equal(load(body), given)
         assert worker.deliver(version + 1, task["base"]["id"], save(given)) == "accepted"
+
+
+def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
+    coordinator = start_coordinator(tmp_path, job())
+    try:
+        with pytest.raises(xmlrpc.client.Fault, match="unsupported protocol") as refused:
+            Worker(coordinator, 0).register(protocol="2", client="fedcore/9.0")
+    finally:
+        stop_coordinator(coordinator)
+    assert f"the worker has FedCore 9.0, the coordinator {build_version()}" in refused.value.faultString
 
 
 def test_census_of_the_largest_simulation_fits_into_a_registration(tmp_path):

@@ -86,6 +86,7 @@ NOT_DRAWN = {
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,
     "privacy.delta": "it changes only the noise, which is secret",
+    **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
     "security.tls": "it encrypts connections",
     "metrics.perWorker": "it selects Prometheus metrics",
     "metrics.lingerSeconds": "it applies after the end",

@@ -79,6 +79,7 @@ def test_every_default_is_the_documented_one():
             "stateClaimTemplate": None,
             "stateClaimName": None,
             "sites": [],
+            "code": {"files": {}, "mayDiffer": []},
             "maxSamples": None,
             "maxRestartsPerWorker": 3,
         },

@@ -27,6 +27,7 @@ from fedcore.process.options import InvalidOptionsError
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
+from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer, SiteReport, sign_offers
 from fedcore.spec import KIND
 from fedcore.spec.federated_site import SITE_KIND, RefusedJob, SiteStatus, admitted
@@ -141,6 +142,8 @@ class Hub:
         self.jobs = Mirror(kube, KIND, _open_job, namespaces)
         self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces)
         self._written: dict[JobKey, SiteStatus] = {}
+        self._code: dict[str, CodeReports] = {}
+        """By the UID of the job."""
         self._notes: set[asyncio.Task[None]] = set()
 
     def application(self) -> web.Application:
@@ -178,7 +181,7 @@ class Hub:
             return self._challenger.asks(token, name, public_key)
 
         homes = [key for key, site in self.sites.items() if key.name == name and is_proven(site.public_key)]
-        offers = tuple(self._offers(name, is_proven))
+        offers = tuple(self._offers(name, is_proven, report))
         if not (homes or offers):
             log_repeated("site_refused", name[:64])
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "no site with this name and key is known here; ask the organizer")
@@ -189,8 +192,9 @@ class Hub:
             task.add_done_callback(self._notes.discard)
         return sign_offers(self._challenger, token, offers)
 
-    def _offers(self, name: str, is_proven: Callable[[str | None], bool]) -> Iterable[Offer]:
+    def _offers(self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport) -> Iterable[Offer]:
         now = datetime.now(UTC)
+        self._code = {job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()}
         for key, job in self.jobs.items():
             known = self.sites.get(JobKey(key.namespace, name))
             for named in job.spec.workers.sites:
@@ -201,14 +205,16 @@ class Hub:
                     known_here = {
                         one.name: found for one in job.spec.workers.sites if (found := self.sites.get(JobKey(key.namespace, one.name)))
                     }
+                    spec = with_sites(job, known_here, job.status.coordinator.public_key, now).spec
                     yield Offer.of(
-                        with_sites(job, known_here, job.status.coordinator.public_key, now).spec,
+                        spec,
                         site,
                         uid=job.uid,
                         name=job.name,
                         namespace=job.namespace,
                         path=f"/jobs/{job.namespace}/{job.name}",
                         coordinator_key=job.status.coordinator.public_key,
+                        code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
                         phase=job.status.phase,
                     )
 

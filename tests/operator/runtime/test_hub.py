@@ -94,10 +94,10 @@ async def serving(cluster):
         finally:
             client.close()
 
-    async def jobs(name, key, report=None):
+    async def jobs(name, key, report=None, **more):
         while hub.jobs.unlisted or hub.sites.unlisted:  # noqa: ASYNC110 - a few turns of the loop
             await asyncio.sleep(0)
-        return await asyncio.to_thread(ask, name, key, {"version": "1.2", "refused": report or {}})
+        return await asyncio.to_thread(ask, name, key, {"version": "1.2", "refused": report or {}, **more})
 
     try:
         yield jobs
@@ -183,5 +183,19 @@ def test_an_offer_with_secure_aggregation_has_the_keys_of_the_partners(keys):
         async with serving(cluster) as jobs:
             (offer,) = await jobs("hospital", keys[0])
         assert offer.cohort.roster == {0: public_text(keys[0]), 1: public_text(keys[1]), 2: "nobody"}
+
+    asyncio.run(scenario())
+
+
+def test_a_site_is_told_which_code_the_others_have(keys):
+    async def scenario():
+        cluster = Cluster()
+        cluster.objects["FederatedJob"] = [job("study", "sepsis", "hospital", "bank")]
+        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        async with serving(cluster) as jobs:
+            (offer,) = await jobs("hospital", keys[0])
+            for name, key, digit in (("hospital", keys[0], "0"), ("bank", keys[1], "1")):
+                (offer,) = await jobs(name, key, code={offer.uid: json.dumps({"task.py": digit * 16})})
+        assert (offer.code.site, offer.code.files) == ("hospital", {"task.py": "0" * 16})
 
     asyncio.run(scenario())

@@ -1,0 +1,61 @@
+"""The hub's side of `fedcore.sites.same_code`: collect the sites' checksums, and tell each site which it has to match."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from fedcore.sites.offers import ExpectedCode
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.spec import Spec
+
+MAX_FILES = 200
+"""Further files share one checksum, so that a report stays small."""
+MAX_NAME_CHARS = 128
+_REPORT = TypeAdapter(
+    Annotated[
+        dict[Annotated[str, Field(max_length=MAX_NAME_CHARS)], Annotated[str, Field(pattern="^[0-9a-f]{16}$")]],
+        Field(max_length=MAX_FILES + 1),
+    ]
+)
+
+
+def code_digest(code: Mapping[str, str]) -> str:
+    """Return one checksum for the result of `fedcore.sites.same_code.read_code`."""
+    return hashlib.sha256(json.dumps(sorted(code.items())).encode()).hexdigest()[:16]
+
+
+class CodeReports:
+    """The code that the sites of one job have reported."""
+
+    def __init__(self) -> None:
+        self._code: dict[str, dict[str, str]] = {}
+        """By site, in the order in which they first reported it."""
+
+    def answer(self, spec: Spec, site: str, report: str) -> ExpectedCode:
+        """Take a site's checksums by file, as JSON or empty, and return what the site has to match.
+
+        In a tie, the code that has been there the longest counts, so that a change pauses the site that made it.
+        """
+        try:
+            code = _REPORT.validate_json(report)
+        except ValidationError:
+            code = None
+        if self._code.get(site) != code:
+            self._code.pop(site, None)
+        expected = ExpectedCode.of(spec)
+        if expected.pinned or code is None:
+            return expected
+        self._code[site] = code
+        admitted = {site, *(one.name for one in spec.workers.sites if not one.suspended)}
+        digests = {name: code_digest(one) for name, one in self._code.items() if name in admitted}
+        votes = Counter(digests.values())
+        leader = max(digests, key=lambda name: votes[digests[name]])
+        return expected.model_copy(update={"files": self._code[leader], "site": leader, "reported": digests[site]})
