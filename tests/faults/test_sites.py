@@ -241,7 +241,7 @@ def test_sites_take_part_again_when_a_failed_strategy_is_corrected(study, tmp_pa
 def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(study, tmp_path):
     third = study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
     job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3") + textwrap.indent(third, 6 * " ")
-    study.restart(job, resume=False)
+    study.restart(f"{job}    code: {{mayDiffer: [drift_task.py]}}\n", resume=False)
     (tmp_path / "other").mkdir()
     (tmp_path / "other/drift_task.py").write_text(f"{(study.code / 'drift_task.py').read_text()}# another version\n")
     study.site("hospital", "once")
