@@ -63,6 +63,7 @@ nav:
   - Operate:
       - Install on Kubernetes: install.md
       - From a folder to a cluster: submit.md
+      - Keep the model, continue a job: job-lifecycle.md
       - Sites on a cluster: gateway.md
       - EKS: eks.md
       - With other tools in the cluster: clusters.md

@@ -1,5 +1,6 @@
 # For EKS with data in S3: the workers' ServiceAccount has a role that may read the bucket (IRSA), and a NetworkPolicy allows STS and S3.
 # The data is the complete MNIST. Copy its four idx files to s3://my-bucket/mnist/, and replace account, role and bucket in this file.
+# The operator must allow the account: jobs.allowed.serviceAccounts in examples/eks/values.yaml.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

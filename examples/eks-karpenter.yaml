@@ -92,7 +92,7 @@ spec:
               requests: {cpu: "1", memory: 1Gi}
               limits: {memory: 1Gi}
     checkpoint:
-      volumeClaimTemplate:                 # created for the job and deleted with it; use claimName for your own claim
+      volumeClaimTemplate:                 # created for the job, and kept when the job is deleted
         spec:
           storageClassName: fedcore-gp3    # from examples/eks-gpu-spot.yaml
           resources: {requests: {storage: 10Gi}}

@@ -33,9 +33,12 @@ dns:
 
 jobs:
   # What jobs may set in pod templates. any: everything, so a user who can create a FederatedJob can run pods;
-  # placement: nodes, resources and variables; none: nothing. Unless it is any, `allowed` applies too.
+  # placement: nodes, resources and variables; none: nothing.
   templates: any
-  allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: []}   # names that jobs may use; * matches any characters
+  # Names that jobs may use; * matches any characters. serviceAccounts and secrets always apply, images and claims unless templates is any.
+  allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: []}
+  # Defaults for the volume with a job's checkpoints and model. An empty storageClass means the cluster's default.
+  checkpointVolume: {size: 5Gi, storageClass: ""}
   projects:                        # code that `kubectl fedjob submit` ships to pods (docs/submit.md)
     allow: auto                    # auto: if templates is any; always; never
     index:

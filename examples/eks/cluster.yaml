@@ -18,6 +18,7 @@ addons:
   - name: vpc-cni
     configurationValues: '{"enableNetworkPolicy": "true"}'     # without it, network policies have no effect
   - name: aws-ebs-csi-driver               # volumes for checkpoints
+    configurationValues: '{"defaultStorageClass": {"enabled": true}}'     # EKS has no default StorageClass otherwise
 managedNodeGroups:
   - name: on-demand                        # operator and coordinators
     amiFamily: AmazonLinux2023

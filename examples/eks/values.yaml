@@ -2,4 +2,5 @@
 # helm install ... --values examples/eks/values.yaml --values build/images.yaml
 nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}     # keeps the operator off spot nodes
 jobs:
+  allowed: {serviceAccounts: [mnist-data]}   # for examples/eks-irsa.yaml
   networkPolicy: {enabled: true}   # enforced by the cluster's vpc-cni

@@ -737,29 +737,52 @@ def _s3_url(url: str) -> str:
     return url.rstrip("/")
 
 
+_EPHEMERAL = "self.?ephemeral.orValue(false)"
+_NOT_EPHEMERAL = "an ephemeral run directory has no storage; remove ephemeral or the storage"
+_NOT_CREATED = "whenDeleted applies only to a volume that the operator creates; remove it"
+
+
 class CheckpointSpec(Model):
-    """Volume for the coordinator's run directory (Kubernetes only). Without one, a restarted coordinator begins at round 1."""
+    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule("!(has(self.claimName) && has(self.volumeClaimTemplate))", "set claimName or volumeClaimTemplate, not both")
+            rule("!(has(self.claimName) && has(self.volumeClaimTemplate))", "set claimName or volumeClaimTemplate, not both"),
+            rule(f"!{_EPHEMERAL} || !(has(self.claimName) || has(self.volumeClaimTemplate) || has(self.url))", _NOT_EPHEMERAL),
+            rule(
+                f"!has(self.whenDeleted) || has(self.volumeClaimTemplate) || !(has(self.claimName) || has(self.url) || {_EPHEMERAL})",
+                _NOT_CREATED,
+            ),
         )
     )
 
     volume_claim_template: dict[str, Any] | None = None
-    """PersistentVolumeClaim to create for the job. It is deleted with the job."""
+    """PersistentVolumeClaim to create for the job. If unset, the operator's chart decides size and StorageClass."""
     claim_name: ObjectName | None = None
     """Existing PersistentVolumeClaim to use. It is kept when the job is deleted."""
     url: Annotated[str, Field(max_length=400, json_schema_extra={"pattern": _S3_URL}), AfterValidator(_s3_url)] | None = None
     """Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can
     continue on any machine. A volume is then not needed."""
+    when_deleted: Literal["Retain", "Delete"] | None = None
+    """What happens to the claim that the operator has created when the job is deleted, also by its TTL. If unset, ``Retain``."""
+    ephemeral: bool | None = None
+    """Use no volume. The model is then lost when the job ends, and a restarted coordinator begins at round 1."""
     keep: int = Field(3, ge=2, le=1000)
     """Number of checkpoints to keep. At least 2, because a crash can damage the latest one."""
+
+    @property
+    def needs_claim(self) -> bool:
+        """Whether the operator creates a claim: from the template, or because nothing else would keep the model."""
+        return self.volume_claim_template is not None or not (self.claim_name or self.url or self.ephemeral)
 
     @model_validator(mode="after")
     def _one_source(self) -> Self:
         if self.volume_claim_template is not None and self.claim_name is not None:
             raise broken(("claimName", "set claimName or volumeClaimTemplate, not both"))
+        if self.ephemeral and (self.volume_claim_template, self.claim_name, self.url) != (None, None, None):
+            raise broken(("ephemeral", _NOT_EPHEMERAL))
+        if self.when_deleted is not None and not self.needs_claim:
+            raise broken(("whenDeleted", _NOT_CREATED))
         return self
 
 
@@ -773,7 +796,7 @@ class CoordinatorSpec(Model):
     max_restarts: int = Field(3, ge=0, le=100)
     """Number of restarts after failures before the job fails with CoordinatorFailed."""
     checkpoint: CheckpointSpec = CheckpointSpec()
-    """Volume for the coordinator's run directory (Kubernetes only). Without one, a restarted coordinator begins at round 1."""
+    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job."""
 
 
 class FailurePolicy(Model):
@@ -896,16 +919,15 @@ _NOT_ACCEPTED = "has(oldSelf.status.conditions) && oldSelf.status.conditions.exi
 """An entry that made a running job invalid may be removed again."""
 _IMMUTABLE = (
     *(f"spec.{part}" for part in DEFINING_PARTS),
-    "spec.project",
-    "spec.coordinator",
-    "spec.workers.image",
-    "spec.workers.template",
+    "spec.coordinator.checkpoint",
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
     "spec.security",
     *FIXED_EVALUATION,
 )
-
+_HAS_ENDED = "has(oldSelf.status.completionTime)"
+_FIXED_WHILE_RUNNING = ("spec.project", "spec.coordinator", "spec.workers.image", "spec.workers.template")
+"""They may change between the end of a job and its continuation, because they may hold the cause of a failure."""
 
 _ALWAYS_SET = {f"spec.{part}" for part in ("seed", "task", "workload", "aggregation", "transport", "coordinator", "security")}
 """They are required, or the API server fills in their defaults."""
@@ -973,7 +995,7 @@ class Spec(Model):
     project: ProjectSpec | None = None
     """A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it."""
     rounds: int = Field(ge=1, le=100_000, json_schema_extra=rules(rule("self >= oldSelf", "rounds can only be increased")))
-    """Number of rounds to train. Can be increased while the job runs."""
+    """Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it."""
     workers: Workers
     """Number and pods of the workers."""
     quorum: Quorum = Quorum()
@@ -999,12 +1021,14 @@ class Spec(Model):
     """Seed of all random choices in the job."""
     suspend: bool = False
     """Stop the job and delete its pods; keep its state so that it can be resumed."""
+    resume_count: int | None = Field(None, ge=0, le=100_000)
+    """Increase it to continue a job that has failed, from its latest checkpoint (Kubernetes only). ``kubectl fedjob resume`` does so."""
     startup_deadline_seconds: int = Field(1800, ge=0, le=_WEEK, json_schema_extra=_DEPENDS)
     """Time limit until enough workers for a quorum are ready. 0 means no limit. If unset, 1800, or no limit in a job with sites."""
     active_deadline_seconds: int | None = Field(None, ge=1, le=_YEAR)
-    """Time limit of the job. It is reset when a suspended job is resumed."""
+    """Time limit of the job. It is reset when a job is resumed or continued."""
     ttl_seconds_after_finished: int | None = Field(None, ge=0, le=_YEAR)
-    """Time after the job ends at which the FederatedJob is deleted. If unset, it is kept."""
+    """Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The checkpoint volume is kept by default."""
     clean_pod_policy: Literal["Running", "All", "None"] = "Running"
     """Pods to delete when the job has ended: those that are still running, all, or none."""
     metrics: MetricsSpec = MetricsSpec()
@@ -1284,6 +1308,13 @@ class FederatedJob(Model):
         json_schema_extra=rules(
             NAME_RULE,
             *(rule(f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started") for path in _IMMUTABLE),
+            *(
+                rule(
+                    f"{_NOT_STARTED} || {_HAS_ENDED} || ({_unchanged(path)})",
+                    f"{path} is immutable once the job has started, until it ends",
+                )
+                for path in _FIXED_WHILE_RUNNING
+            ),
             rule(
                 f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
                 " || self.spec.workers.replicas == oldSelf.spec.workers.replicas"

@@ -272,6 +272,17 @@ class ResultStatus(StatusModel):
     """SHA-256 of that file."""
 
 
+class Continuation(StatusModel):
+    """The latest time that the job was continued after its end."""
+
+    count: Count
+    """Number of times that the job has been continued."""
+    rounds: Count
+    """``spec.rounds`` at that time."""
+    first_attempt: Annotated[int, Field(ge=1)]
+    """First attempt of the coordinator since then."""
+
+
 class Status(StatusModel):
     """State of the job, written by the operator."""
 
@@ -280,13 +291,19 @@ class Status(StatusModel):
     phase: Literal["", "Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
     """Summary of the state. The conditions give the reasons."""
     start_time: Time | None = None
-    """Time at which the job was started or last resumed."""
+    """Time at which the job was started, or last resumed or continued."""
     quorum_first_met_time: Time | None = None
     """Time at which enough workers for a quorum were first ready. Cleared when the job is suspended."""
     completion_time: Time | None = None
     """Time at which the job succeeded or failed."""
     images: Images | None = None
     """Container images of the job. They do not change while it runs, even if the operator is upgraded."""
+    checkpoint_claim: ObjectName | None = None
+    """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts."""
+    observed_resume_count: Count | None = None
+    """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
+    continuation: Continuation | None = None
+    """The latest time that the job was continued after its end. Restarts and disruptions are counted from then."""
     attempt_base: Annotated[int, Field(ge=1)] = 1
     """Attempt of the workers that ``workerIndexes`` does not list."""
     coordinator: CoordinatorStatus = CoordinatorStatus()

@@ -35,7 +35,7 @@ ENDS = {
     "PrivacyBudgetSpent": Explanation("the privacy budget does not cover another round; the latest global model is final"),
     "CheckpointFailed": Explanation(
         "the coordinator could not write a checkpoint to its volume; the previous checkpoint is intact",
-        "free space on the volume, or request a larger one in coordinator.checkpoint; " + _AGAIN,
+        "free space on the volume, or expand its claim; " + _AGAIN,
     ),
     "DeadlineExceeded": Explanation(
         "the job ran longer than activeDeadlineSeconds",
@@ -48,7 +48,7 @@ ENDS = {
     "NonRetryableExit": Explanation(
         "a process that the job needs failed with an error that a restart cannot fix, for example a task that cannot be imported or an "
         "invalid parameter",
-        "correct task.entrypoint, task.parameters or the image; " + WORKER_LOGS + "; " + _AGAIN,
+        "correct task.entrypoint, task.parameters or the image; " + WORKER_LOGS + "; " + _AGAIN + " (a change of task needs a new job)",
     ),
     "TaskFailed": Explanation(
         "the task failed in the same way on so many workers that no round could reach the quorum",
@@ -100,9 +100,14 @@ CONDITIONS = {
         "an object that does not belong to this job already has a name that it needs",
         "delete that object, or choose another name for the job",
     ),
+    "NoStorageClass": Explanation(
+        "there is no storage for its model, so it does not start",
+        "choose one of the classes that `kubectl get storageclass` lists; the job also starts as soon as the cluster has a default one",
+    ),
+    "CannotContinue": Explanation("it cannot continue after its end"),
     "Suspended": Explanation(
         "it is suspended: its pods are deleted and its state is kept",
-        '`kubectl patch fj {job} {n} --type=merge -p \'{{"spec":{{"suspend":false}}}}\'` resumes it',
+        "`kubectl fedjob resume {job} {n}` resumes it, as does spec.suspend: false",
     ),
     "Resumed": Explanation("it was resumed and continues after its last checkpoint"),
     "Ready": Explanation("the coordinator is ready"),

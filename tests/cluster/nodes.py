@@ -15,7 +15,7 @@ from tests.cluster.slots import Slot, control_groups
 
 POLICIES_HEALTH_PORT = 20244
 
-VOLUMES = 10
+VOLUMES = 25
 """Local volumes that each node offers. Each is used once, so one node must have enough for all claims of a session."""
 
 

@@ -16,6 +16,8 @@ SLOW_ROUNDS = 60
 """Of 0.4 s each at least."""
 ENDLESS_ROUNDS = 10_000
 """More than any test waits for."""
+NO_VOLUME = {"checkpoint": {"ephemeral": True}}
+"""For ``coordinator``. The test cluster's volumes are few, take a second to bind, and tie a pod to their node."""
 _ASK = "import urllib.request as r; print(r.urlopen('http://localhost:9464/progress', timeout=5).read().decode())"
 
 
@@ -171,8 +173,9 @@ def apply_slow_job(
 
 
 def apply_job(cluster: Kubernetes, namespace: str, name: str, spec: Manifest) -> Job:
-    """Apply a job that trains digits without PyTorch, with changes."""
+    """Apply a job that trains digits without PyTorch, with changes. It has a volume only if ``spec`` has ``coordinator.checkpoint``."""
     whole = {"rounds": 5, "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}, "workers": {"replicas": 3}, **spec}
+    whole["coordinator"] = {**NO_VOLUME, **spec.get("coordinator", {})}
     manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": name}, "spec": whole}
     cluster.apply(manifest, namespace=namespace)
     return Job(cluster, namespace, name)

@@ -73,7 +73,7 @@ def read_run(job: Job, image: str) -> Run:
     """Read the events that the job's coordinators left on the claim; the job must have ended."""
     name = f"{job.name}-reader"
     script = f"import pathlib\nfor file in pathlib.Path('/claim').glob('{job.name}-*/events.jsonl'): print(file.read_text(), end='')"
-    reader = Pod(name, image, ["python", "-c", script], claim=f"{job.name}-checkpoint")
+    reader = Pod(name, image, ["python", "-c", script], claim=job.status().checkpoint_claim or "")
     ended = run(job.cluster, job.namespace, reader)
     assert ended.exit_code == 0, ended.log
     return Run([json.loads(line) for line in ended.log.splitlines()])

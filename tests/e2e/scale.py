@@ -24,6 +24,7 @@ from tests.cluster.apiserver import apiserver
 from tests.cluster.availability import prepare_apiserver
 from tests.cluster.kubernetes import Kubernetes
 from tests.e2e.audit import Audit, most_creations_in_a_second, per_job
+from tests.e2e.jobs import NO_VOLUME
 from tests.e2e.kubelet import Kubelet, kubelet
 from tests.e2e.process import Operator, Site, site
 
@@ -167,7 +168,7 @@ class _Run:
         _say(f"{what}: {phases}")
 
     def _job(self, name: str) -> dict[str, Any]:
-        spec = {"rounds": 1000, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": self._pods - 1}}
+        spec = {"rounds": 1000, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": self._pods - 1}, "coordinator": NO_VOLUME}
         return {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": name}, "spec": spec}
 
 

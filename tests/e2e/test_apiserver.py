@@ -113,6 +113,8 @@ def test_defaults_are_those_of_the_models(fresh):
             id="a requirement with a URL",
         ),
         pytest.param({"coordinator.checkpoint": {"claimName": "a", "volumeClaimTemplate": {}}}, "not both", id="two checkpoint volumes"),
+        pytest.param({"coordinator.checkpoint": {"claimName": "a", "ephemeral": True}}, "has no storage", id="ephemeral on a volume"),
+        pytest.param({"coordinator.checkpoint": {"claimName": "a", "whenDeleted": "Delete"}}, "applies only to", id="the user's claim"),
         pytest.param(
             {"workers.data": [{"indexes": "0", "claimName": "a", "volume": {"nfs": {}}, "mountPath": "/d"}]}, "not both", id="two"
         ),
@@ -168,6 +170,18 @@ def test_what_is_immutable_may_change_until_the_job_starts(fresh, path, value):
     fresh.done("replace", "-f", "-", given=job())
     begun(fresh)
     assert "is immutable once the job has started" in fresh.refused("replace", "-f", "-", given=job({path: value}))
+
+
+def test_pods_may_be_corrected_after_the_end(fresh):
+    fresh.done("create", "-f", "-", given=job())
+    begun(fresh)
+    fresh.done(
+        "patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", '{"status": {"completionTime": "2026-11-25T12:00:00Z"}}'
+    )
+    corrected = {"workers.image": "other:1", "coordinator.template": {"spec": {"nodeSelector": {"a": "b"}}}, "coordinator.maxRestarts": 9}
+    fresh.done("replace", "-f", "-", given=job(corrected))
+    for path, value in (("coordinator.checkpoint.claimName", "c"), ("seed", 7)):
+        assert "is immutable" in fresh.refused("replace", "-f", "-", given=job({**corrected, path: value}))
 
 
 def test_three_sites_get_masks_and_keep_them(fresh):

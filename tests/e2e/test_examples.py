@@ -1,4 +1,4 @@
-"""Every example as its users would apply it, before a real API server: with the CRDs of Karpenter and Kueue, at the restricted level."""
+"""Every example as its users would apply it, before a real API server: with the CRDs of Karpenter, at the restricted level."""
 
 import json
 import subprocess
@@ -25,10 +25,6 @@ EXAMPLES = REPOSITORY / "examples"
 JOBS = sorted(EXAMPLES.glob("*.yaml"))
 CRDS = {
     modules.KARPENTER: ("pkg/apis/crds", ("karpenter.k8s.aws_ec2nodeclasses", "karpenter.sh_nodepools")),
-    modules.KUEUE: (
-        "config/components/crd/bases",
-        ("kueue.x-k8s.io_resourceflavors", "kueue.x-k8s.io_clusterqueues", "kueue.x-k8s.io_localqueues"),
-    ),
 }
 
 

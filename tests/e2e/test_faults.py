@@ -75,6 +75,29 @@ def test_a_killed_worker_goes_on_with_its_personal_layer(operator, local_cluster
     wait_until("the end of the workers' claims", lambda: "-state" not in job.kubectl("get", "pvc", "--output=name"))
 
 
+def test_a_job_continues_after_failure_and_success_and_its_model_outlives_it(operator, cluster, namespace, tmp_path):
+    spec = {**EXACT, "task": {"entrypoint": "personal_task:task", "parameters": {}}, "aggregation": {"algorithm": "fedadam"}}
+    calm = apply_slow_job(cluster, namespace, "calm", {**spec, "workers": {"replicas": 1}, "rounds": 6})
+    spec |= {"coordinator": {"checkpoint": {}}, "rounds": 3}
+    workers = {"replicas": 1, "stateClaimTemplate": CLAIM, "maxRestartsPerWorker": 0}
+    job = apply_slow_job(cluster, namespace, "again", {**spec, "workers": workers}, command=["python", "-c", "raise SystemExit(1)"])
+    fedjob = Fedjob.installed(cluster, namespace, tmp_path)
+    assert job.wait_end() == "QuorumUnreachable", operator.log()
+    assert "kubectl fedjob resume again" in " ".join(fedjob("why", "again").split())
+    apply_slow_job(cluster, namespace, "again", {**spec, "workers": workers})
+    fedjob("resume", "again")
+    assert job.wait_end() == "Completed", fedjob("logs", "again")
+    fedjob("resume", "again", "--rounds=6")
+    assert (job.wait_end(), calm.wait_end()) == ("Completed", "Completed"), fedjob("logs", "again")
+    assert (job.status().result.rounds, job.status().coordinator.attempt) == (6, 3)
+    assert "no checkpoint volume" in fedjob.ended(fedjob.start("resume", "calm", "--rounds=7"), 2)[1]
+    job.kubectl("delete", "fj", "again", "--cascade=foreground")
+    assert "Succeeded: 6 rounds" in fedjob("report", "again", "--model", f"--run-dir={tmp_path / 'run'}")
+    assert hashlib.sha256((tmp_path / "run/model.safetensors").read_bytes()).hexdigest() == calm.status().result.sha256
+    events = [json.loads(line) for line in (tmp_path / "run/events.jsonl").read_text().splitlines()]
+    assert [one["round"] for one in events if one["event"] == "round_closed"] == [1, 2, 3, 4, 5, 6]
+
+
 def test_a_strategy_keeps_its_state_when_the_coordinator_is_lost_twice(operator, cluster, namespace, tmp_path):
     code = {"env": [{"name": "PYTHONPATH", "value": "/task"}], "volumeMounts": [{"name": "task", "mountPath": "/task"}]}
     sidecar = {"name": "strategy", **code, "resources": {"requests": {"cpu": "10m"}}}

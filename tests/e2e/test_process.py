@@ -16,7 +16,7 @@ from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.kubelet_volume import write_volume
 from support.programs import program
 from tests.e2e.figures import record_figure
-from tests.e2e.jobs import Job, apply_job
+from tests.e2e.jobs import NO_VOLUME, Job, apply_job
 from tests.e2e.kubelet import kubelet
 from tests.e2e.process import site
 
@@ -203,7 +203,7 @@ def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
 
 def test_helm_does_not_wait_for_a_job_that_has_ended(place, namespace, tmp_path):
     manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "charted"}}
-    spec = {"rounds": "{{ .Values.rounds }}", "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}}
+    spec = {"rounds": "{{ .Values.rounds }}", "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, "coordinator": NO_VOLUME}
     (tmp_path / "templates").mkdir()
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: charted, version: 0.1.0}")
     (tmp_path / "templates/job.yaml").write_text(json.dumps({**manifest, "spec": spec}).replace('"{{', "{{").replace('}}"', "}}"))
@@ -221,7 +221,7 @@ def test_helm_does_not_wait_for_a_job_that_has_ended(place, namespace, tmp_path)
         place.cluster.helm("install", *release, "--set=rounds=5")
         asyncio.run(end())
         place.cluster.helm("upgrade", *release, "--set=rounds=6")
-        assert job.condition("Accepted")[:2] == ("False", "Finished")
+        assert job.condition("Accepted")[:2] == ("False", "CannotContinue")
         place.cluster.helm("uninstall", "charted", f"--namespace={namespace}")
         assert operator.stop() == 0, operator.log()
 

@@ -104,7 +104,7 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
                 if "status" in manifest:
                     patch = json.dumps({"status": manifest["status"]})
                     job.kubectl("patch", "quota", "full", "--subresource=status", "--type=merge", f"--patch={patch}")
-        operator = stack.enter_context(place.operator("refused"))
+        operator = stack.enter_context(place.operator("refused", allowed_service_accounts="trainer"))
         operator.wait_ready()
         for case, job in jobs.items():
             template = {"spec": {"serviceAccountName": "trainer"} if case == "no account" else {}}
@@ -128,6 +128,24 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
             job.wait("pods", lambda status: status.coordinator.started and status.workers.started)
             wait_until("its event", lambda job=job: "Started" in job.events())
             job.kubectl("delete", "fj", JOB)
+        assert operator.stop() == 0, operator.log()
+
+
+def test_a_job_waits_for_a_default_storage_class(place, tmp_path):
+    cluster, annotations = place.cluster, {"storageclass.kubernetes.io/is-default-class": "true"}
+    default = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "usual", "annotations": annotations}}
+    with cluster.namespace() as namespace, place.operator("storage") as operator, ExitStack() as stack:
+        job = apply_job(cluster, namespace, JOB, {"workers": {"replicas": 1}, "coordinator": {"checkpoint": {}}})
+        job.wait("verdict", lambda status: status.conditions)
+        assert "no default StorageClass" in Fedjob.installed(cluster, namespace, tmp_path)("why", JOB)
+        assert (job.condition("Accepted")[1], job.get("pods,pvc")["items"]) == ("NoStorageClass", [])
+        cluster.apply({**default, "provisioner": "example.com/disks"})
+        stack.callback(cluster.kubectl, "delete", "storageclass/usual")
+        job.kubectl("label", "fj", JOB, "look=again")  # instead of waiting for the next retry
+        claim = job.wait("pods", lambda status: status.coordinator.started).checkpoint_claim
+        assert job.get("pvc", claim)["spec"]["storageClassName"] == "usual"
+        job.kubectl("delete", "fj", JOB)
+        job.kubectl("patch", "pvc", claim, "--type=merge", '--patch={"metadata": {"finalizers": null}}')  # no controller does it here
         assert operator.stop() == 0, operator.log()
 
 

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests.e2e.jobs import Job, apply_job
+from tests.e2e.jobs import NO_VOLUME, Job, apply_job
 from tests.e2e.scale import measure
 
 MIB_ALLOWED = 512
@@ -43,7 +43,7 @@ def test_fifteen_jobs_of_two_workers_applied_at_once(operator, cluster, namespac
     count = 15
     before, began = _writes(cluster), time.monotonic()
     jobs = [Job(cluster, namespace, f"many-{number}") for number in range(count)]
-    spec = {"rounds": 5, "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}, "workers": {"replicas": 2}}
+    spec = {"rounds": 5, "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}, "workers": {"replicas": 2}, "coordinator": NO_VOLUME}
     kind = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob"}
     cluster.apply(*({**kind, "metadata": {"name": job.name}, "spec": spec} for job in jobs), namespace=namespace)
     applied = time.monotonic() - began

@@ -147,7 +147,7 @@ def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be
     manifest["spec"]["workers"]["replicas"] = 1  # each installation takes seconds
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
 
-    cluster.kubectl("apply", "--filename=-", stdin=fedjob("submit", str(folder), "--dry-run", "--no-volume"))
+    cluster.kubectl("apply", "--filename=-", stdin=fedjob("submit", str(folder), "--dry-run"))
     job = Job(cluster, namespace, "large")
     assert job.wait_end() == "Completed", fedjob("logs", "large")
     assert len(shipped(job)) == 6

@@ -57,7 +57,7 @@ class OperatorHistory(RuleBasedStateMachine):
             "rounds": 5,
             "task": {"entrypoint": "a:b"},
             "workers": {"replicas": replicas, "maxRestartsPerWorker": restarts},
-            "coordinator": {"maxRestarts": restarts, "checkpoint": {"claimName": "c"} if volume else {}},
+            "coordinator": {"maxRestarts": restarts, "checkpoint": {} if volume else {"ephemeral": True}},
             "quorum": {"percent": percent, "lossGracePeriodSeconds": loss_grace},
             "startupDeadlineSeconds": startup_deadline,
             "security": {"tls": tls},
@@ -143,7 +143,8 @@ class OperatorHistory(RuleBasedStateMachine):
     def end_run(self, reason, rarely, reaction):
         pods = [pod for pod in self.cluster.pods_of("coordinator") if pod["status"]["phase"] == "Running"]
         if pods and rarely % 4 == 0:
-            result = {"schema": 1, "final": True, "reason": str(reason), "message": "m", "rounds": 5, "metrics": {"accuracy": 0.9}}
+            rounds = self.cluster.job["spec"]["rounds"]
+            result = {"schema": 1, "final": True, "reason": str(reason), "message": "m", "rounds": rounds, "metrics": {"accuracy": 0.9}}
             self.results.add(reason)
             self._record_failure()
             self._record_disruption()
@@ -217,6 +218,13 @@ class OperatorHistory(RuleBasedStateMachine):
             self.cluster.edit(lambda spec: spec.update(suspend=False))
         self._react(reaction)
 
+    @precondition(lambda self: is_finished(self.cluster.status))
+    @rule(reaction=REACTIONS)
+    def continue_job(self, reaction):
+        field = "rounds" if self.cluster.status.phase == "Succeeded" else "resumeCount"
+        self.cluster.edit(lambda spec: spec.update({field: spec.get(field, 0) + 1}))
+        self._react(reaction)
+
     @rule(restarts=st.integers(0, 4), reaction=REACTIONS)
     def change_max_restarts(self, restarts, reaction):
         self.cluster.edit(lambda spec: spec["workers"].update(maxRestartsPerWorker=restarts))
@@ -283,6 +291,8 @@ class OperatorHistory(RuleBasedStateMachine):
     def clean_up(self):
         self.cluster.now += timedelta(seconds=200)
         self.operator.settle()
+        if not is_finished(self.cluster.status):  # it was continued
+            return
         left = [pod for pod in self.cluster.pods.values() if "deletionTimestamp" not in pod["metadata"]]
         match self.cluster.job["spec"]["cleanPodPolicy"]:
             case "All":

@@ -102,7 +102,8 @@ NOT_DRAWN = {
     **dict.fromkeys(["coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
     "coordinator.checkpoint.url": "it only chooses where checkpoints are kept",
-    **dict.fromkeys(["suspend", "ttlSecondsAfterFinished", "cleanPodPolicy", "managedBy"], _KUBERNETES),
+    **dict.fromkeys(["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES),
+    **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy", "managedBy"], _KUBERNETES),
 }
 """The fields that cannot affect the result, and why."""
 

@@ -106,6 +106,11 @@ class Cluster:
 
     @staticmethod
     def _check_transition(before, after):
+        if after.continuation != before.continuation:
+            assert is_finished(before)
+            assert after.coordinator.attempt > before.coordinator.attempt
+            assert after.attempt_base > max([before.attempt_base, *(entry.attempt for entry in before.worker_indexes)])
+            return
         if is_finished(before):
             assert after.observed_generation > before.observed_generation, "only a change of its spec is noted after the end"
             assert (after.result, after.completion_time, after.phase) == (before.result, before.completion_time, before.phase)
@@ -285,8 +290,9 @@ class Operator:
         observed = Observation(JobPods.of(pods), self.poll, dry_run, tuple(self.create_failures.values()))
         decision = reconcile(job, observed, SETTINGS, cluster.now)
         again = reconcile(with_fields(job, status=decision.status), observed, SETTINGS, cluster.now)
-        assert again.status == decision.status, "a second reconcile changes nothing"
-        assert again.events == (), "and posts no event again"
+        if decision.requeue_at != cluster.now:
+            assert again.status == decision.status, "a second reconcile changes nothing"
+            assert again.events == (), "and posts no event again"
         self.requeue_at = decision.requeue_at
         if after_read is not None:
             after_read()
@@ -363,6 +369,7 @@ class Operator:
         if existing == manifest or (existing is not None and not replace):
             return False
         self.cluster.assert_active()
-        assert [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]] == [self.cluster.job["metadata"]["uid"]]
+        if not key[1].endswith("-checkpoint"):
+            assert [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]] == [self.cluster.job["metadata"]["uid"]]
         self.cluster.objects[key] = copy.deepcopy(manifest)
         return True

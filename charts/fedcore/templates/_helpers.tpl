@@ -117,6 +117,8 @@ env:
   - {name: FEDCORE_PROJECT_INDEX_EGRESS, value: {{ .index.egress | default list | toJson | quote }}}
   {{- end }}
   - {name: FEDCORE_REQUESTS, value: {{ .Values.jobs.requests | toJson | quote }}}
+  - {name: FEDCORE_CHECKPOINT_SIZE, value: {{ .Values.jobs.checkpointVolume.size | quote }}}
+  - {name: FEDCORE_CHECKPOINT_STORAGE_CLASS, value: {{ .Values.jobs.checkpointVolume.storageClass | quote }}}
   - {name: FEDCORE_SCRATCH_SIZE, value: {{ .Values.jobs.scratchSize | quote }}}
   - {name: FEDCORE_NETWORK_POLICY, value: {{ .Values.jobs.networkPolicy.enabled | quote }}}
   - {name: FEDCORE_DNS, value: {{ .Values.dns | toJson | quote }}}

@@ -133,7 +133,7 @@ def attempts(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
     yield from _exits(snapshot, now)
     from_start = [one for one in snapshot.events if one.reason == "RestartedFromRoundOne"]
     if from_start and snapshot.end is None:
-        todo = "set coordinator.checkpoint.volumeClaimTemplate in your next job, so that a restarted coordinator can continue"
+        todo = "do not set coordinator.checkpoint.ephemeral in your next job, so that a restarted coordinator can continue"
         yield "The coordinator started again at round 1, because it has no volume", todo
 
 
@@ -186,7 +186,9 @@ def explain(snapshot: Snapshot, now: datetime) -> str:
             text.add(sentence, *todo)
     namespace = f"-n {snapshot.namespace}"
     logs = f"kubectl fedjob logs {snapshot.name} {namespace}"
-    return text.paragraphs(job=snapshot.name, n=namespace, logs=logs, again="delete the job and apply it again")
+    resume = f"continue the job with `kubectl fedjob resume {snapshot.name} {namespace}`"
+    again = resume if snapshot.claim or snapshot.url else "delete the job and apply it again"
+    return text.paragraphs(job=snapshot.name, n=namespace, logs=logs, again=again)
 
 
 def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
@@ -229,12 +231,19 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if end.type == "Complete":
         took = "" if status.start_time is None else f" in {span((ended - status.start_time).total_seconds())}"
         yield (f"Job {snapshot.name} completed {ago}: {end.message}{took}",)
+        kept = f"in {snapshot.url}" if snapshot.url else snapshot.claim and f"on the claim {snapshot.claim}"
+        if kept:
+            yield (f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n {snapshot.namespace} --model`",)
+        if kept and not snapshot.private and end.reason == EndReason.COMPLETED:
+            yield (f"To train further, increase its rounds: `kubectl fedjob resume {snapshot.name} -n {snapshot.namespace} --rounds N`",)
     else:
         explanation = ENDS.get(end.reason, _UNKNOWN)
         yield reasoned(f"Job {snapshot.name} failed {ago}{_reached(snapshot)}", explanation, end.reason, end.message), explanation.do
     accepted = snapshot.condition("Accepted")
     if accepted is not None and accepted.reason == "Finished":
         yield (f"It has been changed since: {accepted.message}",)
+    elif accepted is not None and accepted.status != "True" and accepted.observed_generation > end.observed_generation:
+        yield (f"It does not continue ({accepted.reason}): {accepted.message}",)
 
 
 def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:

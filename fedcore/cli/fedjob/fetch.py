@@ -14,10 +14,13 @@ import subprocess
 import tarfile
 import threading
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, ApiError, CommandError
 from fedcore.cli.fedjob.pods import COORDINATOR
+from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -32,13 +35,31 @@ _STATE = "/var/lib/fedcore"
 _USER = 65532
 _SECONDS = 1200
 """The pod exits after this long, in case the command that started it was killed."""
-_COPIED = ("affinity", "imagePullSecrets", "nodeSelector", "runtimeClassName", "schedulerName", "securityContext", "tolerations")
-"""Fields of the coordinator's pod that the reader needs for scheduling, image pulls and file access."""
 
 
 def run_dir_of(snapshot: Snapshot) -> str:
     """Return the path of the run directory in the coordinator's pods."""
     return f"{_STATE}/{snapshot.name}-{snapshot.uid[:8]}"
+
+
+def retained_runs(http: Http, namespace: str, name: str) -> list[Snapshot]:
+    """Return the runs on the claims that were created for jobs of this name, oldest first. Each is a job without pods."""
+    try:
+        found = http.get(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", labelSelector=f"fedcore.dev/job={name},{UID_LABEL}")
+    except ApiError:
+        return []
+    runs = []
+    for claim in (item["metadata"] for item in found.get("items") or []):
+        if "deletionTimestamp" in claim or READER_ANNOTATION not in claim.get("annotations", {}):
+            continue
+        reader = json.loads(claim["annotations"][READER_ANNOTATION])
+        job = {
+            "metadata": {**claim, "name": name, "uid": claim["labels"][UID_LABEL]},
+            "spec": {"suspend": True, "coordinator": {"template": {"spec": reader["pod"]}}},
+            "status": {"checkpointClaim": claim["name"], "images": {"coordinator": reader["image"], "worker": ""}},
+        }
+        runs.append(replace(take_snapshot(job), deleting=True))
+    return sorted(runs, key=lambda run: run.created)
 
 
 def reader_pod(snapshot: Snapshot, name: str, image: str, like: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,7 +101,7 @@ def reader_pod(snapshot: Snapshot, name: str, image: str, like: Mapping[str, Any
         "containers": [container],
         "volumes": [{"name": "run", "persistentVolumeClaim": {"claimName": snapshot.claim}}],
     }
-    spec |= {key: like[key] for key in _COPIED if key in like}
+    spec |= {key: like[key] for key in READER_FIELDS if key in like}
     # Without the job's labels, because its Service, its policies and the operator must not select this pod.
     labels = {"app.kubernetes.io/name": "fedcore-report"}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": snapshot.namespace, "labels": labels}, "spec": spec}

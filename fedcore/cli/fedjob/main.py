@@ -148,9 +148,7 @@ def submit(
     *,
     name: Annotated[str | None, typer.Option(help="Name of the job. Default: the job file's.")] = None,
     image: Annotated[str | None, typer.Option(help="Image of the workers. Default: the job file's, or the operator's.")] = None,
-    storage: Annotated[str, typer.Option(metavar="SIZE", help="Size of the volume that keeps the model, if the job has none.")] = "5Gi",
-    volume: Annotated[bool, typer.Option(help="Add that volume. Without one, the model is lost when the job ends.")] = True,
-    replace: Annotated[bool, typer.Option("--replace", help="Delete a job of the same name first, including its model.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Delete a job of the same name first. Its volume is kept by default.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Return when the job is accepted, instead of watching it.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the objects as YAML, without contacting the cluster.")] = False,
     namespace: Namespace = None,
@@ -162,8 +160,6 @@ def submit(
     Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too few workers, 4 cluster unreachable or
     access denied, 130 interrupted.
     """
-    if not re.fullmatch(r"\d+(\.\d+)?([KMGTP]i|[kMGTP])", storage):
-        raise typer.BadParameter(f'invalid size "{storage}"; use a value such as 500Mi or 20Gi', param_hint="--storage")
     from fedcore.cli.fedjob.kubectl import Kubectl, Target
     from fedcore.cli.fedjob.submit import SubmitOptions, prepare
     from fedcore.cli.fedjob.submit import submit as create
@@ -171,7 +167,7 @@ def submit(
     from fedcore.cli.fedjob.watch import watch as watch_now
 
     with _errors():
-        submission = prepare(folder, SubmitOptions(name, namespace, image, storage if volume else None))
+        submission = prepare(folder, SubmitOptions(name, namespace, image))
     if dry_run:
         print(submission.to_yaml(), end="")
         return
@@ -219,6 +215,28 @@ def watch(
         raise typer.Exit(watch_now(http, chosen, job, options))
 
 
+@app.command(epilog="Examples: [bold]kubectl fedjob resume mnist[/bold]  ·  [bold]kubectl fedjob resume mnist --rounds 40[/bold]")
+def resume(
+    job: Job,
+    *,
+    rounds: Annotated[int | None, typer.Option(min=1, help="New total number of rounds. A job that has succeeded needs more.")] = None,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Continue a job that has failed, has succeeded or is suspended, from its latest checkpoint.
+
+    Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
+    """
+    from fedcore.cli.fedjob.kubectl import Kubectl, Target
+    from fedcore.cli.fedjob.resume import resume as resume_now
+
+    target = Target(namespace, context, kubeconfig)
+    with _cluster(namespace, context, kubeconfig) as (http, chosen):
+        resume_now(http, Kubectl(target, chosen), job, rounds)
+    print(f"next: kubectl fedjob watch {shlex.join([job, '-n', chosen, *target.flags])}")
+
+
 @app.command("open", epilog="Example: [bold]kubectl fedjob open mnist -n team[/bold]")
 def open_(
     job: Job,
@@ -252,13 +270,14 @@ def report(
         typer.Option(help="Target directory. An earlier copy of the same run is replaced. Default: runs/<UTC start>-<job>."),
     ] = None,
     model: Annotated[bool, typer.Option("--model", help="Also download the final and the best model.")] = False,
+    claim: Annotated[str | None, typer.Option(help="Read this claim, which an earlier job of the same name has left.")] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Download a job's run directory and write its report.
 
-    For a job that has ended, a temporary pod reads the volume. Without a volume, the report contains only what is in the job's status.
+    For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the report has only what is in the job's status.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib or jinja2 is missing), 2 job not found or nothing to copy
     yet, 4 cluster unreachable or access denied.
@@ -269,7 +288,7 @@ def report(
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         kubectl = Kubectl(Target(namespace, context, kubeconfig), chosen)
-        raise typer.Exit(write_report(http, kubectl, job, ReportOptions(run_dir, model)))
+        raise typer.Exit(write_report(http, kubectl, job, ReportOptions(run_dir, model, claim)))
 
 
 @app.command(

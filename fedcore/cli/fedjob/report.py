@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore.cli.fedjob.errors import USAGE, CommandError
-from fedcore.cli.fedjob.fetch import fetch, open_reader
+from fedcore.cli.fedjob.fetch import fetch, open_reader, retained_runs
 from fedcore.cli.fedjob.snapshot import metric_values, number
 from fedcore.cli.fedjob.status_events import evaluation
 from fedcore.cli.fedjob.watcher import JobSource
@@ -23,7 +23,7 @@ from fedcore.report.history import RunHistory
 from fedcore.report.run_directory import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY, RunDirectoryLockedError, read_events, write_json
 from fedcore.report.tables import ROUND_COLUMNS
 from fedcore.report.write_report import INSTALL_HINT, can_draw, locked, rebuild, write_pages, write_report
-from fedcore.text import count
+from fedcore.text import count, first_names
 from fedcore.views.final_message import closing
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def summarize_status(snapshot: Snapshot, run_dir: Path) -> tuple[dict[str, Any],
     )
     note = (
         f"the run directory of job {snapshot.name} was deleted with its coordinator's pod, so this report has only the last five rounds. "
-        "To keep the directory, set coordinator.checkpoint.volumeClaimTemplate in your next job"
+        "To keep the directory, do not set coordinator.checkpoint.ephemeral in your next job"
     )
     return summary, history, note
 
@@ -97,6 +97,7 @@ class ReportOptions:
 
     run_dir: Path | None = None
     model: bool = False
+    claim: str | None = None
 
 
 def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> int:
@@ -108,7 +109,7 @@ def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> i
         The job was not found, there is nothing to copy yet, access is denied, or the files cannot be written.
     """
     source = JobSource(http, kubectl.namespace, name)
-    snapshot = source.read()
+    snapshot = _find_run(source, options.claim)
     for sentence in source.hidden:
         print(f"note: {sentence}", file=sys.stderr)
     run_dir = options.run_dir or _default(snapshot)
@@ -124,6 +125,22 @@ def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> i
             return _finished(snapshot, run_dir)
     except (OSError, RunDirectoryLockedError) as error:
         raise CommandError(f"cannot write the report: {error}", USAGE) from error
+
+
+def _find_run(source: JobSource, claim: str | None) -> Snapshot:
+    """Return the job, or the latest run that a deleted job of this name has left, or the run on a given claim."""
+    if claim is None and source.exists():
+        return source.read()
+    runs = retained_runs(source.http, source.namespace, source.name)
+    chosen = [run for run in runs if claim in {None, run.claim}]
+    if claim is not None and not chosen:
+        known = first_names([run.claim for run in runs], 12) or "none"
+        raise CommandError(f"--claim: {claim} was not created for a job {source.name}; found {known}", USAGE)
+    if not chosen:
+        return source.read()  # which says that there is no such job
+    if claim is None:
+        print(f"note: job {source.name} was deleted; reading its claim {chosen[-1].claim}", file=sys.stderr)
+    return chosen[-1]
 
 
 def _fetch(kubectl: Kubectl, snapshot: Snapshot, found: tuple[str, str], folder: Path, options: ReportOptions) -> None:
@@ -154,7 +171,7 @@ def _run_id(folder: Path) -> Any:
 def _finished(snapshot: Snapshot, run_dir: Path) -> int:
     summary = rebuild(run_dir, snapshot.result)
     notes = []
-    if snapshot.end is None and summary["phase"] == Phase.INTERRUPTED:
+    if snapshot.end is None and not snapshot.deleting and summary["phase"] == Phase.INTERRUPTED:
         notes = [f"The job was {snapshot.status.phase or 'Pending'} when this was copied, {datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC."]
         summary |= {"phase": str(Phase.RUNNING), "reason": snapshot.status.phase or "Pending", "message": ""}
     page = write_report(run_dir, summary, notes) if can_draw() else None

@@ -52,6 +52,9 @@ class Snapshot:
     managed_by: str
     generation: int
     suspend: bool
+    resume_count: int
+    private: bool
+    """Whether the job has a privacy budget."""
     replicas: int
     evaluators: int
     """How many of the replicas only evaluate."""
@@ -62,7 +65,9 @@ class Snapshot:
     startup_deadline: int
     active_deadline: int | None
     claim: str
-    """Name of the claim with the run directory. Empty if the directory is deleted with its pod."""
+    """Name of the claim with the run directory. Empty if there is none."""
+    url: str
+    """Location of the run in object storage. Empty if there is none."""
     coordinator_pod: Mapping[str, Any]
     """``spec.coordinator.template.spec``."""
     status: Status
@@ -128,6 +133,9 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     # Events outlive deleted pods by an hour, and show what they were waiting for.
     ours = re.compile(rf"FederatedJob/{re.escape(metadata['name'])}|Pod/{re.escape(metadata['name'])}-(coordinator|worker-\d+)-\d+")
     reported = [one for one in map(_parse_event, events) if ours.fullmatch(one.about) and (one.at is None or one.at >= created)]
+    status = _status(job.get("status"))
+    # Earlier operators did not write the claim to the status.
+    claim = str(checkpoint.get("claimName") or (f"{metadata['name']}-checkpoint" if "volumeClaimTemplate" in checkpoint else ""))
     return Snapshot(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -137,6 +145,8 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         managed_by=str(spec.get("managedBy") or OPERATOR),
         generation=int(metadata.get("generation") or 0),
         suspend=bool(spec.get("suspend")),
+        resume_count=int(spec.get("resumeCount") or 0),
+        private="privacy" in spec,
         replicas=int(workers.get("replicas") or 1),
         evaluators=int(workers.get("evaluators") or 0),
         rounds=int(spec.get("rounds") or 1),
@@ -151,9 +161,10 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         coordinator_restarts=int(coordinator.get("maxRestarts", 3)),
         startup_deadline=int(spec.get("startupDeadlineSeconds", 1800)),
         active_deadline=spec.get("activeDeadlineSeconds"),
-        claim=str(checkpoint.get("claimName") or (f"{metadata['name']}-checkpoint" if "volumeClaimTemplate" in checkpoint else "")),
+        claim=claim if status.checkpoint_claim is None else status.checkpoint_claim,
+        url=str(checkpoint.get("url") or ""),
         coordinator_pod=(coordinator.get("template") or {}).get("spec") or {},
-        status=_status(job.get("status")),
+        status=status,
         pods=summarize_pods(pods, metadata["uid"]),
         events=tuple(sorted(reported, key=lambda one: one.at or created)),
     )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, ApiError, CommandError
+from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
 from fedcore.cli.fedjob.snapshot import OPERATOR
 from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.files.project import project_files
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in base64, and that may have 256 KiB."""
-_DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
 _EXISTS = "(AlreadyExists)"
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
@@ -54,8 +53,6 @@ class SubmitOptions:
     name: str | None = None
     namespace: str | None = None
     image: str | None = None
-    storage: str | None = "5Gi"
-    """Size of the checkpoint volume for a job that has none. None adds no volume."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +61,6 @@ class Submission:
 
     job: dict[str, Any]
     config_maps: tuple[dict[str, Any], ...]
-    adds_volume: bool
-    """Whether the job's checkpoint volume is ours, which needs a default StorageClass."""
 
     @property
     def name(self) -> str:
@@ -79,9 +74,8 @@ class Submission:
 
     @property
     def keeps_model(self) -> bool:
-        """Whether the job has a checkpoint volume."""
-        checkpoint = self.job["spec"].get("coordinator", {}).get("checkpoint", {})
-        return any(checkpoint.get(source) is not None for source in ("claimName", "volumeClaimTemplate"))
+        """Whether the model outlives the coordinator's pod."""
+        return not self.job["spec"].get("coordinator", {}).get("checkpoint", {}).get("ephemeral")
 
     def to_yaml(self) -> str:
         """Return the objects for ``kubectl apply``."""
@@ -116,11 +110,6 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
         project = {"configMaps": [one["metadata"]["name"] for one in config_maps], "sha256": archive.sha256}
         requirements = read_requirements(file.parent)
         job["spec"]["project"] = project | ({"requirements": requirements} if requirements else {})
-        checkpoint = spec.coordinator.checkpoint
-        adds_volume = options.storage is not None and checkpoint.claim_name is None and checkpoint.volume_claim_template is None
-        if adds_volume:
-            claim = {"spec": {"resources": {"requests": {"storage": options.storage}}}}
-            job["spec"].setdefault("coordinator", {}).setdefault("checkpoint", {})["volumeClaimTemplate"] = claim
         parse_job(job, str(file))
     except InvalidJobError as error:
         raise CommandError("\n".join([f"{count(len(error.problems), 'problem')} in {file}", *map(str, error.problems)]), USAGE) from None
@@ -135,7 +124,7 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
         _say("note: sites do not get the project; each installs and approves its own copy")
     if sum(isinstance(node, yaml.MappingNode) for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)) > 1:
         _say(f"note: only the FederatedJob of {file} is submitted; apply its other objects with kubectl")
-    return Submission(job, config_maps, adds_volume)
+    return Submission(job, config_maps)
 
 
 def _files(folder: Path, job_file: str) -> list[Path]:
@@ -190,10 +179,8 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
     name, source = submission.name, JobSource(http, kubectl.namespace, submission.name)
     exists = source.exists()
     if exists and not replace:
-        advice = "choose another name with --name, or delete it and its volume with --replace"
+        advice = "choose another name with --name, or delete it with --replace"
         raise CommandError(f"job {name} already exists in namespace {kubectl.namespace}; {advice}", USAGE)
-    if submission.adds_volume:
-        _check_default_class(http)
     for manifest in (submission.job, submission.config_maps[0]):  # before anything is deleted
         _create(kubectl, manifest, "--dry-run=server")
     if exists:
@@ -211,20 +198,6 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         _delete(kubectl, name)
         raise CommandError(f"the operator does not accept job {name}, so it was deleted again: {refusal}", USAGE)
     _say(f"created job {name} in namespace {kubectl.namespace}")
-
-
-def _check_default_class(http: Http) -> None:
-    try:
-        classes = [item["metadata"] for item in http.get("/apis/storage.k8s.io/v1/storageclasses").get("items") or []]
-    except ApiError:  # most users may not list them
-        return
-    if not any((one.get("annotations") or {}).get(_DEFAULT_CLASS) == "true" for one in classes):
-        names = first_names([one["name"] for one in classes], 12) or "none"
-        raise CommandError(
-            "the cluster has no default StorageClass for the volume that keeps the model; set spec.coordinator.checkpoint."
-            f"volumeClaimTemplate with a storageClassName (available: {names}), or do without the model with --no-volume",
-            USAGE,
-        )
 
 
 def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[str, Any] | None:

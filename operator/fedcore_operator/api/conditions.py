@@ -35,6 +35,8 @@ class Reason(StrEnum):
     JOB_FORBIDDEN = "JobForbidden"
     POD_FORBIDDEN = "PodForbidden"
     NAME_CONFLICT = "NameConflict"
+    NO_STORAGE_CLASS = "NoStorageClass"
+    CANNOT_CONTINUE = "CannotContinue"
     SUSPENDED = "Suspended"
     RESUMED = "Resumed"
     READY = "Ready"
@@ -65,7 +67,7 @@ def is_true(status: Status, kind: ConditionType) -> bool:
 
 
 def is_finished(status: Status) -> bool:
-    """Return whether the job has ended. A job that has ended never runs again."""
+    """Return whether the job has ended. It runs again only if its user asks for that in the spec."""
     return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
 
 

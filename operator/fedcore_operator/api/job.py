@@ -38,7 +38,7 @@ class StoredJob:
     labels: Mapping[str, str]
     """Labels without a prefix, such as ``team``. Prefixed labels belong to the tool that created the job."""
     queue: str | None
-    """Kueue queue that decides when the pods may be scheduled."""
+    """Kueue queue that the job asks for. Such a job is refused."""
     status: Status
 
 

@@ -31,7 +31,7 @@ SIGNATURE_ANNOTATION = f"{LABEL_PREFIX}signature"
 CERTIFICATES_ANNOTATION = f"{LABEL_PREFIX}certificates"
 """On every pod of a job with TLS: the coordinator's own certificate, or the trusted CA certificates for a worker."""
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
-"""Set by users on a FederatedJob to queue it with Kueue."""
+"""Asks Kueue to queue an object. FedCore does not support this."""
 OPERATOR_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "operator"}
 """Labels that the chart gives the operator's pods; network policies let pods with them in."""
 GATEWAY_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "gateway"}
@@ -76,8 +76,8 @@ def tls_secret_name(job: StoredJob, attempt: int) -> str:
 
 
 def claim_name(job: StoredJob) -> str:
-    """Return the name of the PersistentVolumeClaim created from ``volumeClaimTemplate``."""
-    return f"{job.name}-checkpoint"
+    """Return the name of the PersistentVolumeClaim for the run directory. It outlives the job, so a later job must not need the name."""
+    return f"{run_name(job)}-checkpoint"
 
 
 def state_claim_name(job: StoredJob, index: int) -> str:

@@ -87,7 +87,7 @@ class OperatorSettings(_Settings):
     """Names of image pull Secrets, separated by commas. They must exist in the jobs' namespaces."""
     templates: Literal["any", "placement", "none"] = "any"
     """What jobs may set in pod templates. ``any``: everything; ``placement``: nodes, resources and variables; ``none``: nothing. The lists
-    below apply unless it is ``any``."""
+    of images and claims below apply unless it is ``any``; those of ServiceAccounts and Secrets always apply."""
     allowed_images: NameList = ("*",)
     """Images that jobs may use, separated by commas. ``*`` matches any characters, here and in the next three lists."""
     allowed_service_accounts: NameList = ()
@@ -106,6 +106,10 @@ class OperatorSettings(_Settings):
     """JSON map of the resources that coordinators and workers request if their job does not specify them."""
     scratch_size: str = Field("20Gi", min_length=1)
     """Size limit of each emptyDir volume whose job sets none. A pod that writes more is evicted."""
+    checkpoint_size: str = Field("5Gi", min_length=1)
+    """Size of the checkpoint volume of a job that specifies none."""
+    checkpoint_storage_class: str = ""
+    """StorageClass of that volume. Empty: the cluster's default."""
     network_policy: bool = True
     """Create network policies for each job."""
     dns: PolicyEntries = Field(

@@ -71,7 +71,8 @@ class EventRecorder:
         return True
 
     def _manifest(self, job: StoredJob, event: KubeEvent) -> Manifest:
-        suffix = hashlib.sha256(f"{job.uid}/{event.reason}".encode()).hexdigest()[:16] if event.unique else secrets.token_hex(8)
+        identity = f"{job.uid}/{event.reason}{event.continuations or ''}"
+        suffix = hashlib.sha256(identity.encode()).hexdigest()[:16] if event.unique else secrets.token_hex(8)
         return {
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",

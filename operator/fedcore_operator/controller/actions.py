@@ -152,7 +152,7 @@ def _create_coordinator(
     if has_checkpoint_volume(job) and any(pod.exit is None and not pod.terminated for pod in observed.pods.attempts(None)):
         return  # two coordinators must never write to the same volume
     pod = coordinator_pod(job, settings, resolve_images(job, settings), entry.attempt, input_json)
-    yield CreatePod(None, entry.attempt, pod, checkpoint_claim(job))
+    yield CreatePod(None, entry.attempt, pod, checkpoint_claim(job, settings, pod))
 
 
 def _create_workers(status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Iterator[CreatePod]:

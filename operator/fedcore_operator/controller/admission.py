@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
+from fedcore.spec.retained_claim import UID_LABEL
 from fedcore.text import first_names
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_true, set_condition
 from fedcore_operator.api.job import RejectedJob
+from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.resources.pod_template import template_problems
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from fedcore.spec import Status
@@ -55,13 +57,16 @@ def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGua
     """Return whether to dry-run the job's pods: once for each spec, and again while the namespace or the settings do not admit them."""
     if isinstance(job, RejectedJob) or job.managed_elsewhere or job.deleting:
         return False
-    if is_finished(job.status) or job.problem or template_problems(job.spec) or forbidden_fields(job, settings):
+    if job.problem or template_problems(job.spec) or forbidden_fields(job, settings):
         return False
+    if is_finished(job.status):
+        return asks_to_continue(job) and not obstacle(job)
     accepted = condition(job.status, ConditionType.ACCEPTED)
     if accepted is None or accepted.observed_generation != job.generation:
         return True
     # What the API server calls an invalid pod may be one that a LimitRange has changed.
-    return accepted.reason in {Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT, Reason.INVALID_POD_TEMPLATE}
+    temporary = {Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT, Reason.INVALID_POD_TEMPLATE, Reason.NO_STORAGE_CLASS}
+    return accepted.reason in temporary
 
 
 def dry_run_result(status: ApiStatus) -> DryRunResult | None:
@@ -79,6 +84,28 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
             return DryRunResult(Reason.INVALID_POD_TEMPLATE, status.message)
         case _:
             return None
+
+
+def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None:
+    """Return why a job cannot use its checkpoint volume, given an object that a dry run has created; None for other objects.
+
+    The API server fills in the default StorageClass, so the operator needs no permission to list the classes.
+    """
+    if UID_LABEL not in (created["metadata"].get("labels") or {}):
+        return None
+    status = job.status
+    if is_finished(status) and (status.progress is not None or status.result is not None):
+        gone = f"the claim {created['metadata']['name']} with its checkpoints no longer exists; {START_OVER}"
+        return DryRunResult(Reason.CANNOT_CONTINUE, gone)
+    # A template without a class may be meant for a volume that an administrator has created.
+    if created["spec"].get("storageClassName") is None and job.spec.coordinator.checkpoint.volume_claim_template is None:
+        return DryRunResult(
+            Reason.NO_STORAGE_CLASS,
+            "the cluster has no default StorageClass for the volume that keeps the model; name one in "
+            "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the chart's jobs.checkpointVolume.storageClass, "
+            "or do without the model with spec.coordinator.checkpoint.ephemeral: true",
+        )
+    return None
 
 
 def _is_forbidden(status: ApiStatus) -> bool:
@@ -99,8 +126,11 @@ def set_accepted(status: Status, job: Job, observed: Observation, settings: Oper
 
 
 def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> DryRunResult | None:
+    has_ended = is_finished(job.status)
+    if has_ended and obstacle(job):
+        return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
     if job.problem:
-        return DryRunResult(Reason.INVALID_JOB, f"the job continues without these entries: {job.problem}")
+        return DryRunResult(Reason.INVALID_JOB, job.problem if has_ended else f"the job continues without these entries: {job.problem}")
     problems = template_problems(job.spec)
     if problems:
         return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(problems))
@@ -110,7 +140,7 @@ def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> 
     taken = sorted(
         failure.taken for failure in observed.create_failures if failure.taken and (failure.index or 0) < job.spec.workers.replicas
     )
-    return DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken)) if taken else observed.dry_run
+    return DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken)) if taken and not has_ended else observed.dry_run
 
 
 def describe_conflict(taken: Sequence[str]) -> str:
@@ -129,11 +159,17 @@ def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
     """Return the status of a job that has ended, after a change of its spec. Tools that apply jobs wait for ``observedGeneration``."""
     if status.observed_generation == job.generation:
         return status
-    message = (
-        "the job has ended, so a change has an effect only on cleanPodPolicy and ttlSecondsAfterFinished; "
-        "to run the job again, delete it and apply it again"
+    field = "rounds" if is_true(status, ConditionType.COMPLETE) else "resumeCount"
+    reason, message = (
+        Reason.FINISHED,
+        (
+            "the job has ended, so a change has an immediate effect only on cleanPodPolicy and ttlSecondsAfterFinished; "
+            f"to continue the job, increase spec.{field}"
+        ),
     )
-    status = set_condition(status, ConditionType.ACCEPTED, "False", Reason.FINISHED, message, generation=job.generation, now=now)
+    if isinstance(job, RejectedJob):
+        reason, message = Reason.INVALID_JOB, job.problem
+    status = set_condition(status, ConditionType.ACCEPTED, "False", reason, message, generation=job.generation, now=now)
     return status.model_copy(update={"observed_generation": job.generation})
 
 

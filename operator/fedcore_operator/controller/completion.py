@@ -1,4 +1,4 @@
-"""How a job ends: with the result that its coordinator reports, or by `fail`. An end is written once and never changes."""
+"""How a job ends: with the result that its coordinator reports, or by `fail`. An end stays until the job is continued."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
     An earlier attempt counts only if it completed the job, for example while it was being suspended. If it failed, it may have been cut off
     on a lost node: its workers had left for the next attempt, and it reported, correctly from its point of view, that the quorum was lost.
     """
+    first = 1 if status.continuation is None else status.continuation.first_attempt
     for pod in reversed(pods.attempts(None)):
-        result = None if pod.exit is None else pod.exit.result
+        result = None if pod.exit is None or pod.attempt < first else pod.exit.result
         if result is not None and (pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES):
             return result
     return None

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore.text import first_names
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_true
-from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, is_true
+from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -36,7 +36,8 @@ class KubeEvent:
     reason: str
     message: str
     unique: bool = False
-    """Whether a job has only one event with this reason. Its name is then fixed, so that posting it again has no effect."""
+    """Whether this is the only event with its reason and ``continuations``. Its name is then fixed, so posting it again has no effect."""
+    continuations: int = 0
 
 
 def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]:
@@ -61,6 +62,15 @@ def recent_end_events(status: Status, now: datetime) -> tuple[KubeEvent, ...]:
     """Return the event for the end of a job again if the end is recent, in case it has not been posted."""
     is_recent = status.completion_time is not None and now - status.completion_time < _RECENT
     return tuple(_end_of(status)) if is_recent else ()
+
+
+def continued_event(job: Job) -> KubeEvent:
+    """Return the event for a job that continues, given as it was at its end."""
+    workers = job.spec.workers
+    message = f"the job had ended ({end_reason(job.status)}), and continues from its latest checkpoint up to round {job.spec.rounds}"
+    if workers.own_slots and workers.state_claim_template is None and workers.state_claim_name is None:
+        message += "; its workers have no state volumes, so they start without the client state of earlier rounds"
+    return KubeEvent("Normal", "Continued", message)
 
 
 def create_failure_event(job: StoredJob, failure: CreateFailure) -> KubeEvent:
@@ -101,7 +111,7 @@ def _coordinator_restart(job: Job, before: Status, after: Status) -> Iterator[Ku
     message = (
         f"attempt {old.attempt} ended in round {0 if before.progress is None else before.progress.round} ({new.last_exit.reason}), {count}"
     )
-    if has_checkpoint_volume(job):
+    if keeps_checkpoints(job):
         yield KubeEvent("Warning", "CoordinatorRestarted", f"{message}; the job continues from its latest checkpoint")
     else:
         yield KubeEvent("Warning", "RestartedFromRoundOne", f"{message}; the job has no checkpoint volume and starts again at round 1")
@@ -161,7 +171,8 @@ def _end(before: Status, after: Status) -> Iterator[KubeEvent]:
 
 def _end_of(status: Status) -> Iterator[KubeEvent]:
     complete, failed = condition(status, ConditionType.COMPLETE), condition(status, ConditionType.FAILED)
+    continuations = 0 if status.continuation is None else status.continuation.count
     if complete is not None:
-        yield KubeEvent("Normal", complete.reason, complete.message, unique=True)
+        yield KubeEvent("Normal", complete.reason, complete.message, unique=True, continuations=continuations)
     elif failed is not None:
-        yield KubeEvent("Warning", failed.reason, failed.message, unique=True)
+        yield KubeEvent("Warning", failed.reason, failed.message, unique=True, continuations=continuations)

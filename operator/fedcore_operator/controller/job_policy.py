@@ -10,7 +10,9 @@ import json
 import re
 from typing import TYPE_CHECKING, Any
 
-from fedcore_operator.api.names import Role
+from fedcore_operator.api.conditions import ConditionType, condition, is_finished
+from fedcore_operator.api.names import QUEUE_LABEL, Role
+from fedcore_operator.resources.checkpoint_volume import predates_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -33,7 +35,21 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
     if job.namespace == settings.operator_namespace:
         rule = "pods there could mount the key of the operator's certificate authority; choose another namespace"
         return [f"metadata.namespace: {job.namespace} is the operator's own, and {rule}"]
-    return [*_project_problems(job, settings), *([] if settings.templates == "any" else _Policy(settings).problems(job))]
+    if job.queue is not None:
+        return [f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the job without a queue"]
+    policy, is_open = _Policy(settings), settings.templates == "any"
+    return [
+        *_project_problems(job, settings),
+        *([] if is_open else policy.problems(job)),
+        *([] if is_open and _runs_as_accepted_earlier(job) else policy.credential_problems(job)),
+    ]
+
+
+def _runs_as_accepted_earlier(job: Job) -> bool:
+    """Return whether a job still runs with the spec that an earlier operator accepted. An upgrade must not take its new pods away."""
+    accepted = condition(job.status, ConditionType.ACCEPTED)
+    is_unchanged = accepted is not None and (accepted.status, accepted.observed_generation) == ("True", job.generation)
+    return is_unchanged and predates_defaults(job) and not is_finished(job.status)
 
 
 def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
@@ -48,6 +64,7 @@ class _Policy:
 
     def __init__(self, settings: OperatorSettings) -> None:
         self._templates = settings.templates
+        self._pull_secrets = settings.image_pull_secrets
         self._allowed = {
             "images": settings.allowed_images,
             "serviceAccounts": settings.allowed_service_accounts,
@@ -55,7 +72,35 @@ class _Policy:
             "claims": settings.allowed_claims,
         }
 
+    def credential_problems(self, job: Job) -> Iterator[str]:
+        """Yield the ServiceAccounts and Secrets that a job names and may not use."""
+        for part, template in (("coordinator", job.spec.coordinator.template), ("workers", job.spec.workers.template)):
+            path, pod = f"spec.{part}.template.spec", (template or {}).get("spec", {})
+            for field in ("serviceAccountName", "serviceAccount"):  # the second is deprecated, but works
+                if pod.get(field) not in (None, "", "default"):  # pods have the default account anyway
+                    yield from self._name(f"{path}.{field}", pod[field], "serviceAccounts")
+            for position, entry in enumerate(pod.get("imagePullSecrets", [])):
+                if entry.get("name") not in self._pull_secrets:  # pods have those of the chart anyway
+                    yield from self._name(f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets")
+            yield from self._secrets(path, pod)
+        for position, data in enumerate(job.spec.workers.data):
+            yield from self._secrets(f"spec.workers.data[{position}].volume", data.volume)
+
+    def _secrets(self, path: str, value: Any) -> Iterator[str]:
+        """Check every reference to a Secret in a part of a pod. They are found by Kubernetes' naming, which new fields follow too."""
+        if isinstance(value, list):
+            for position, item in enumerate(value):
+                yield from self._secrets(f"{path}[{position}]", item)
+        elif isinstance(value, dict):
+            for field, below in value.items():
+                if field.lower() == "secretname":
+                    yield from self._name(f"{path}.{field}", below, "secrets")
+                elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(below, dict):
+                    yield from self._name(f"{path}.{field}.name", below.get("name"), "secrets")
+                yield from self._secrets(f"{path}.{field}", below)
+
     def problems(self, job: Job) -> Iterator[str]:
+        """Yield what else ``placement`` or ``none`` forbids."""
         coordinator, workers = job.spec.coordinator, job.spec.workers
         yield from self._name("spec.coordinator.image", coordinator.image, "images")
         yield from self._template("spec.coordinator.template", coordinator.template or {}, Role.COORDINATOR)
@@ -78,24 +123,17 @@ class _Policy:
         pod = template.get("spec", {})
         yield from self._fields(path, template, {"spec"})
         yield from self._fields(f"{path}.spec", pod, _POD_FIELDS)
-        yield from self._name(f"{path}.spec.serviceAccountName", pod.get("serviceAccountName"), "serviceAccounts")
         for position, container in enumerate(pod.get("containers", [])):
             location = f"{path}.spec.containers[{position}]"
             if container.get("name") != role:
                 yield self._problem(location, container, f"allows only the container {role}")
                 continue
             yield from self._fields(location, container, _CONTAINER_FIELDS)
-            for variable in container.get("env", []):
-                match variable:
-                    case {"valueFrom": {"secretKeyRef": {"name": name}}}:
-                        yield from self._name(f"{location}.env: secretKeyRef", name, "secrets")
 
     def _volume(self, path: str, kind: str, source: Any) -> Iterator[str]:
         match kind, source:
-            case "configMap", _:
+            case "configMap" | "secret", _:
                 pass
-            case "secret", {"secretName": name}:
-                yield from self._name(f"{path}.secretName", name, "secrets")
             case "image", {"reference": name}:
                 yield from self._name(f"{path}.reference", name, "images")
             case "ephemeral", {"volumeClaimTemplate": {"spec": {}} as template}:

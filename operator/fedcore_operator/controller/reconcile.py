@@ -7,26 +7,27 @@ to do.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
-from fedcore_operator.api.conditions import ConditionType, Reason, is_finished, is_true, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_true, set_condition
 from fedcore_operator.api.job import RejectedJob
-from fedcore_operator.controller.actions import plan_actions
-from fedcore_operator.controller.admission import ignore_change, reject, set_accepted
+from fedcore_operator.controller.actions import DeleteJob, plan_actions
+from fedcore_operator.controller.admission import ignore_change, is_accepted, reject, set_accepted
 from fedcore_operator.controller.cleanup import next_cleanup, plan_cleanup
 from fedcore_operator.controller.completion import apply_result
+from fedcore_operator.controller.continuation import asks_to_continue
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
-from fedcore_operator.controller.events import job_events, rejected_job_events
+from fedcore_operator.controller.events import continued_event, job_events, rejected_job_events
 from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
 from fedcore_operator.controller.progress import set_progress
 from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, restart_coordinator, restart_workers, worker_attempts
 from fedcore_operator.controller.scale_down import remove_workers
-from fedcore_operator.controller.suspend import is_active, start, suspend_or_resume
-from fedcore_operator.resources.pods import resolve_images
+from fedcore_operator.controller.suspend import is_active, reopen, start, suspend_or_resume
+from fedcore_operator.resources.pods import current_images, resolve_images
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -62,26 +63,48 @@ def reconcile(job: Job | RejectedJob, observed: Observation, settings: OperatorS
     before = job.status
     if job.managed_elsewhere or job.deleting:
         return Decision(before)
+    if isinstance(job, RejectedJob):
+        return _reconcile_rejected(job, observed, now)
+    if asks_to_continue(job):
+        return _continue(job, observed, settings, now)
     if is_finished(before):
         status = ignore_change(before, job, now)
         events = rejected_job_events(before, status)
-        if isinstance(job, RejectedJob):
-            return Decision(status, events=events)
         return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
-    if isinstance(job, RejectedJob):
-        return _reconcile_rejected(job, observed, now)
     status = _next_status(before, job, observed, settings, now)
-    status = status.model_copy(update={"observed_generation": job.generation, "phase": phase(status)})
+    status = status.model_copy(
+        update={"observed_generation": job.generation, "observed_resume_count": job.spec.resume_count, "phase": phase(status)}
+    )
     events = job_events(job, before, status)
-    if is_finished(status):
+    if not is_finished(status):
+        return Decision(
+            status, plan_actions(status, job, observed, settings, now), events, requeue_at(status, job, observed, settings, now)
+        )
+    if asks_to_continue(replace(job, status=status)):  # the rounds were raised too late for the coordinator
+        return Decision(status, (), events, now)
+    return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
+
+
+def _continue(job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Decision:
+    """Decide about a job that has ended and asks for more. It keeps its result until its new pods are accepted."""
+    status = set_accepted(job.status, job, observed, settings, now).model_copy(update={"observed_generation": job.generation})
+    if is_accepted(status, job):
+        reopened = replace(job, status=reopen(status, job, observed, current_images(job, settings), now))
+        decision = reconcile(reopened, observed, settings, now)
+        return replace(decision, events=(continued_event(job), *decision.events))
+    events = rejected_job_events(job.status, status)
+    accepted = condition(status, ConditionType.ACCEPTED)
+    if accepted is not None and accepted.reason == Reason.CANNOT_CONTINUE:
         return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
-    return Decision(status, plan_actions(status, job, observed, settings, now), events, requeue_at(status, job, observed, settings, now))
+    # The cause may go away, so the TTL must not delete the job.
+    actions = tuple(action for action in plan_cleanup(status, job, observed, now) if not isinstance(action, DeleteJob))
+    return Decision(status, actions, events, now + _INACTIVE_INTERVAL)
 
 
 def _reconcile_rejected(job: RejectedJob, observed: Observation, now: datetime) -> Decision:
     """Decide about a job with an invalid spec: its pods keep running, none is created, and the coordinator's result counts."""
-    status = apply_result(reject(job, now), job, observed, now)
-    if is_finished(status):
+    status = ignore_change(job.status, job, now) if is_finished(job.status) else apply_result(reject(job, now), job, observed, now)
+    if is_finished(status) and not is_finished(job.status):
         status = status.model_copy(update={"phase": phase(status)})
     return Decision(status, events=rejected_job_events(job.status, status))
 

@@ -1,12 +1,13 @@
-"""Start, suspend and resume a job."""
+"""Start, suspend and resume a job, and reopen one that has ended."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.spec.status import QuorumStatus
+from fedcore.spec.status import Continuation, CoordinatorStatus, QuorumStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, is_true, set_condition
 from fedcore_operator.controller.admission import is_accepted
+from fedcore_operator.resources.checkpoint_volume import mounted_claim
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -23,10 +24,10 @@ def is_active(status: Status, job: Job) -> bool:
 
 
 def start(status: Status, job: Job, images: Images, now: datetime) -> Status:
-    """Return the status with ``startTime`` and the images if the job may start now: its first pods are created next."""
+    """Return the status with ``startTime``, the images and the volume if the job may start now: its first pods are created next."""
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):
         return status
-    return status.model_copy(update={"start_time": now, "images": images})
+    return status.model_copy(update={"start_time": now, "images": images, "checkpoint_claim": mounted_claim(job)})
 
 
 def suspend_or_resume(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
@@ -47,6 +48,29 @@ def suspend_or_resume(status: Status, job: Job, observed: Observation, now: date
         message = "the job continues with the round after its latest checkpoint"
         return set_condition(status, ConditionType.SUSPENDED, "False", Reason.RESUMED, message, generation=job.generation, now=now)
     return status
+
+
+def reopen(status: Status, job: Job, observed: Observation, images: Images, now: datetime) -> Status:
+    """Return the status of a job that continues after its end. Attempts keep increasing; deadlines and restart budgets start again."""
+    status = _reset_attempts(status, observed)
+    attempt, progress, rounds = status.coordinator.attempt, status.progress, job.spec.rounds
+    if progress is not None:
+        progress = progress.model_copy(update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""})
+    count = 1 if status.continuation is None else status.continuation.count + 1
+    return status.model_copy(
+        update={
+            "continuation": Continuation(count=count, rounds=rounds, first_attempt=attempt),
+            "conditions": tuple(one for one in status.conditions if one.type not in {ConditionType.COMPLETE, ConditionType.FAILED}),
+            "start_time": now,
+            "completion_time": None,
+            "result": None,
+            "progress": progress,
+            "images": images,
+            "checkpoint_claim": mounted_claim(job),
+            "coordinator": CoordinatorStatus(attempt=attempt),
+            "worker_indexes": (),
+        }
+    )
 
 
 def _reset_attempts(status: Status, observed: Observation) -> Status:

@@ -74,8 +74,9 @@ class OperatorCounters:
     def status_written(self, job: StoredJob, status: Status) -> None:
         """Record the first quorum or the end of a job, if the new status has it and the old one, in ``job``, does not."""
         before, met_at = job.status, status.quorum_first_met_time
-        # A suspended job waited at its user's request. Suspension also clears the time of the first quorum.
-        if before.quorum_first_met_time is None and met_at is not None and condition(status, ConditionType.SUSPENDED) is None:
+        # A suspended or continued job waited for its user. Both also clear the time of the first quorum.
+        has_waited = condition(status, ConditionType.SUSPENDED) is not None or status.continuation is not None
+        if before.quorum_first_met_time is None and met_at is not None and not has_waited:
             self._first_round_seconds.observe((met_at - job.created_at).total_seconds())
         if is_finished(status) and not is_finished(before):
             reason = end_reason(status)

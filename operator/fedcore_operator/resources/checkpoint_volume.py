@@ -1,34 +1,67 @@
-"""The volume of the coordinator's run directory, with its checkpoints."""
+"""The volume of the coordinator's run directory, with its checkpoints and the model."""
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any
 
+from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
 from fedcore_operator.api.names import claim_name
+from fedcore_operator.resources.pod_template import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source, new_claim
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
+    from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.resources.metadata import Manifest
 
 
+def mounted_claim(job: Job) -> str:
+    """Return the name of the claim with the run directory; empty if there is none. A job that has started keeps what it has."""
+    checkpoint, status = job.spec.coordinator.checkpoint, job.status
+    if status.checkpoint_claim is not None:
+        return status.checkpoint_claim
+    if checkpoint.claim_name is not None:
+        return checkpoint.claim_name
+    if predates_defaults(job):
+        return "" if checkpoint.volume_claim_template is None else f"{job.name}-checkpoint"
+    return claim_name(job) if checkpoint.needs_claim else ""
+
+
+def predates_defaults(job: Job) -> bool:
+    """Return whether the job was started by an operator that gave jobs no volume by default, and let them use any Secret."""
+    return job.status.start_time is not None and job.status.checkpoint_claim is None
+
+
 def has_checkpoint_volume(job: Job) -> bool:
-    """Return whether the run directory outlives a pod. If so, two coordinators must never run at the same time."""
-    checkpoint = job.spec.coordinator.checkpoint
-    return checkpoint.claim_name is not None or checkpoint.volume_claim_template is not None
+    """Return whether the run directory is on a volume. If so, two coordinators must never run at the same time."""
+    return bool(mounted_claim(job))
+
+
+def keeps_checkpoints(job: Job) -> bool:
+    """Return whether the checkpoints outlive a pod, on a volume or in object storage."""
+    return has_checkpoint_volume(job) or job.spec.coordinator.checkpoint.url is not None
 
 
 def run_volume_source(job: Job) -> dict[str, Any]:
     """Return the volume source of the run directory."""
-    checkpoint = job.spec.coordinator.checkpoint
-    if checkpoint.claim_name is not None:
-        return claim_source(checkpoint.claim_name)
-    if checkpoint.volume_claim_template is not None:
-        return claim_source(claim_name(job))
-    return {"emptyDir": {}}
+    return claim_source(mounted_claim(job)) if has_checkpoint_volume(job) else {"emptyDir": {}}
 
 
-def checkpoint_claim(job: Job) -> Manifest | None:
-    """Return the PersistentVolumeClaim for ``volumeClaimTemplate``, which is deleted with the job; None without a template."""
-    template = job.spec.coordinator.checkpoint.volume_claim_template
-    return None if template is None else new_claim(job, claim_name(job), template)
+def checkpoint_claim(job: Job, settings: OperatorSettings, coordinator: Manifest) -> Manifest | None:
+    """Return the PersistentVolumeClaim to create for the coordinator's pod; None if it mounts none, or the user's own."""
+    checkpoint, pod = job.spec.coordinator.checkpoint, coordinator["spec"]
+    if checkpoint.claim_name is not None or not has_checkpoint_volume(job):
+        return None
+    storage_class = {"storageClassName": settings.checkpoint_storage_class} if settings.checkpoint_storage_class else {}
+    reader = {"image": pod["containers"][0]["image"], "pod": {name: pod[name] for name in READER_FIELDS if name in pod}}
+    defaults = {
+        "metadata": {"labels": {UID_LABEL: job.uid}, "annotations": {READER_ANNOTATION: json.dumps(reader)}},
+        "spec": {"resources": {"requests": {"storage": settings.checkpoint_size}}, **storage_class},
+    }
+    claim = new_claim(job, mounted_claim(job), strategic_merge(defaults, checkpoint.volume_claim_template or {}))
+    if checkpoint.when_deleted != "Delete":
+        del claim["metadata"]["ownerReferences"]
+        # Argo CD can track objects by this label, and would prune one that has no owner.
+        del claim["metadata"]["labels"]["app.kubernetes.io/instance"]
+    return claim

@@ -18,8 +18,12 @@ if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
 
 
-_POD_FIELDS = {"workers": {"template", "data", "image", "state_claim_template", "state_claim_name"}, "coordinator": {"template", "image"}}
-"""Large, and useless to the coordinator."""
+_OPERATOR_FIELDS: dict[str, Any] = {
+    "workers": {"template", "data", "image", "state_claim_template", "state_claim_name"},
+    "coordinator": {"template": True, "image": True, "checkpoint": {"when_deleted", "ephemeral"}},
+    "resume_count": True,
+}
+"""Useless to the coordinator, and some are large."""
 
 
 _SHOWN_EXITS = 50
@@ -43,7 +47,7 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
         "namespace": job.namespace,
         "uid": job.uid,
         "generation": job.generation,
-        "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_POD_FIELDS),
+        "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS),
         "gone": ",".join(map(str, sorted(given_up))),
     }
     if (weights := shipped_weights(job)) is not None:
@@ -53,6 +57,8 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
     )
     if exits:
         data["exits"] = [event for *_, event in exits[-_SHOWN_EXITS:]]
+    if job.status.continuation is not None:
+        data["continuations"] = job.status.continuation.count
     if ending is not None:
         data["end"] = {"reason": ending.reason, "message": ending.message}
     return json.dumps(data, separators=(",", ":"), sort_keys=True)

@@ -6,6 +6,9 @@ policies of their own on the same labels.
 
 If a shipped project has requirements, the pods that run its code may also reach the package index: the workers, and the coordinator's if
 it has a strategy.
+
+A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the chart or a policy of the user's: otherwise any job
+could open a way out of the cluster by naming one.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
     # Not to any address, because DNS queries can exfiltrate data to whoever answers them.
     dns = {"to": settings.dns, "ports": [*_ports("UDP", 53), *_ports("TCP", 53)]}
     index = settings.project_index_egress if may_install(job, settings) else []
+    installs = index if job.spec.strategy is not None else []
+    resolves_names = bool(installs) or job.spec.coordinator.checkpoint.url is not None
     coordinator = _policy(
         job,
         f"{job.name}-coordinator",
@@ -39,7 +44,7 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
             {"from": [{"podSelector": {"matchLabels": selector(job, Role.WORKER)}}, *gateway], "ports": _ports("TCP", RPC_PORT)},
             {"from": [operator, *settings.monitoring_from], "ports": _ports("TCP", METRICS_PORT)},
         ],
-        egress=[*settings.coordinator_egress, *([dns, *index] if index and job.spec.strategy is not None else [])],
+        egress=[*settings.coordinator_egress, *([dns] if resolves_names else []), *installs],
     )
     workers = _policy(
         job,

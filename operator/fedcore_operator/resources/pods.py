@@ -47,9 +47,13 @@ _USER = 65532
 
 def resolve_images(job: Job, settings: OperatorSettings) -> Images:
     """Return the images of all attempts. Those in the status win, so that an upgrade of the operator does not change a running job."""
-    return job.status.images or Images(
-        coordinator=job.spec.coordinator.image or settings.coordinator_image, worker=job.spec.workers.image or settings.worker_image
-    )
+    return job.status.images or current_images(job, settings)
+
+
+def current_images(job: Job, settings: OperatorSettings) -> Images:
+    """Return the images for a job that starts or continues now."""
+    spec = job.spec
+    return Images(coordinator=spec.coordinator.image or settings.coordinator_image, worker=spec.workers.image or settings.worker_image)
 
 
 def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attempt: int, input_json: str) -> Manifest:
@@ -108,7 +112,7 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         pod = add_project(job, settings, pod, str(Role.COORDINATOR), runs_code=False)
     if job.spec.strategy is not None:
         pod = add_project(job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY)
-    return _add_to_queue(job, _add_limits(strategic_merge(pod, job.spec.coordinator.template or {}), settings))
+    return _add_limits(strategic_merge(pod, job.spec.coordinator.template or {}), settings)
 
 
 def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> Manifest:
@@ -191,7 +195,7 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
     metadata["annotations"] = {_DEFAULT_CONTAINER: str(Role.WORKER)}
     pod = add_project(job, settings, {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}, str(Role.WORKER))
     pod = add_data(job, index, strategic_merge(pod, job.spec.workers.template or {}), str(Role.WORKER))
-    return _add_to_queue(job, _add_limits(pod, settings))
+    return _add_limits(pod, settings)
 
 
 def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
@@ -201,10 +205,11 @@ def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, .
     worker's state.
     """
     images = resolve_images(job, settings)
+    coordinator = coordinator_pod(job, settings, images, job.status.coordinator.attempt, job_input(job, (), None))
     return (
-        coordinator_pod(job, settings, images, job.status.coordinator.attempt, job_input(job, (), None)),
+        coordinator,
         *(worker_pod(job, settings, images, index, job.status.attempt_base) for index in distinct_workers(job)),
-        *(claim for claim in (checkpoint_claim(job), state_claim(job, 0)) if claim is not None),
+        *(claim for claim in (checkpoint_claim(job, settings, coordinator), state_claim(job, 0)) if claim is not None),
     )
 
 
@@ -317,14 +322,3 @@ def _add_requests(container: Manifest, settings: OperatorSettings) -> Manifest:
         case _:
             requests = settings.requests
     return strategic_merge({"resources": {"requests": requests}}, container)
-
-
-def _add_to_queue(job: Job, pod: Manifest) -> Manifest:
-    """Return the pod as a member of the job's Kueue pod group, which Kueue admits as a whole. Experimental."""
-    if job.queue is None:
-        return pod
-    group = {
-        "labels": {names.QUEUE_LABEL: job.queue, "kueue.x-k8s.io/pod-group-name": job.name},
-        "annotations": {"kueue.x-k8s.io/pod-group-total-count": str(len(job.spec.workers.own_slots) + 1)},
-    }
-    return strategic_merge(pod, {"metadata": group})

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 
 from fedcore.process.log import log_event
 from fedcore.spec import KIND
+from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api import names
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION, JOB_INPUT_ANNOTATION, SIGNATURE_ANNOTATION
 from fedcore_operator.controller.actions import (
@@ -314,7 +315,10 @@ def _check_owner(job: Job, existing: ApiResponse) -> CreateResult:
     owners = existing.body["metadata"].get("ownerReferences") or ()
     owner: dict[str, Any] = next((owner for owner in owners if owner.get("controller")), {})
     is_job = owner.get("kind") == KIND and owner.get("name") == job.name
-    return create_result(ApiStatus(409), owner_uid=owner.get("uid"), owner_is_job=is_job, job_uid=job.uid)
+    uid = owner.get("uid")
+    if uid is None and existing.body.get("kind") == "PersistentVolumeClaim":  # one that outlives its job has no owner
+        uid = (existing.body["metadata"].get("labels") or {}).get(UID_LABEL)
+    return create_result(ApiStatus(409), owner_uid=uid, owner_is_job=is_job, job_uid=job.uid)
 
 
 def _expect_success(response: ApiResponse, *allowed_codes: int) -> None:

@@ -15,7 +15,7 @@ from fedcore.process.log import log_event, log_failure
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
 from fedcore_operator.clients.event_recorder import EventRecorder
-from fedcore_operator.controller.admission import dry_run_result, error_class, needs_dry_run
+from fedcore_operator.controller.admission import dry_run_result, error_class, needs_dry_run, storage_problem
 from fedcore_operator.controller.events import recent_end_events
 from fedcore_operator.controller.observation import JobPods, Observation, parse_pod
 from fedcore_operator.controller.progress import belongs_to, poll_address
@@ -226,6 +226,8 @@ class Reconciler:
                 raise ApiRequestError(f"the dry run of {name} failed: {response.status.message}", response.status.code)
             if not result.accepted:
                 return result
+            if response.ok and (problem := storage_problem(job, response.body)) is not None:
+                return problem
         return result
 
     def _poll(self, key: JobKey, job: Job | RejectedJob, pods: tuple[JobPod, ...]) -> ProgressPoll | None:

@@ -49,6 +49,15 @@ def test_every_end_has_words(reason):
     assert EXIT_CODE[reason] == 0 or ENDS[reason].do, "who is told that it failed wants to know what to do"
 
 
+def test_it_says_how_to_continue_and_why_a_job_does_not():
+    assert "then continue the job with `kubectl fedjob resume mnist -n " in told(failed("QuorumLost", checkpointClaim="c"))
+    assert "then delete the job and apply it again" in told(failed("QuorumLost", checkpointClaim=""))
+    done = job(("Accepted", "False", "CannotContinue", "no"), ("Complete", "True", "Completed", "5 rounds"), checkpointClaim="c")
+    done["status"]["conditions"][0]["observedGeneration"] = 99
+    for words in ("on the claim c;", "--rounds N", "It does not continue (CannotContinue): no"):
+        assert words in told(done)
+
+
 def test_no_end_is_explained_that_there_is_not():
     assert set(ENDS) == set(EndReason) == set(EXIT_CODE)
 
@@ -65,6 +74,7 @@ def test_every_reason_of_a_condition_has_words(reason):
         Reason.SUSPENDED: job(VALID, ("Suspended", "True", reason, "pods are deleted"), spec={"suspend": True}),
     }
     refused = {Reason.INVALID_JOB, Reason.INVALID_POD_TEMPLATE, Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT}
+    refused |= {Reason.NO_STORAGE_CLASS}
     about = ConditionType.QUORUM_MET if reason in {Reason.BELOW_QUORUM, Reason.NOT_STARTED, Reason.COORDINATOR_UNREACHABLE} else None
     if reason in refused:
         text = told(accepted("False", reason))
@@ -122,7 +132,7 @@ def test_events_of_the_operator_are_all_known():
     source = (ROOT / "operator/fedcore_operator/controller/events.py").read_text("utf-8")
     posted = set(re.findall(r'Event\("\w+", "(\w+)"', source))
     by_status = {"NotAccepted", "Suspended", "Resumed", "Started", "CoordinatorRestarted", "WorkerRestarted", "WorkerDisrupted"}
-    by_status |= {"PodCreateFailed", "WorkerGaveUp", "BelowQuorum", "QuorumRegained", "RoundCompleted"}
+    by_status |= {"PodCreateFailed", "WorkerGaveUp", "BelowQuorum", "QuorumRegained", "RoundCompleted", "Continued"}
     assert posted - by_status == {"RestartedFromRoundOne"}
 
 
@@ -248,7 +258,7 @@ IMAGE = [waiting(index, reason="ImagePullBackOff", message='Back-off pulling ima
         ),
         pytest.param(
             running(coordinator={"disruptions": 1, "attempt": 2}), [up(attempt=2)], [event("RestartedFromRoundOne", "attempt 1 ended")],
-            ["started again at round 1", "volumeClaimTemplate"], id="begun again",
+            ["started again at round 1", "ephemeral"], id="begun again",
         ),
         pytest.param(
             job(("Accepted", "False", "Finished", "the job has ended"), ("Failed", "True", "QuorumLost", "m")), [], [],

@@ -14,7 +14,8 @@ from fedcore.cli.fedjob.kubectl import Kubectl, Target
 from fedcore.cli.fedjob.report import ReportOptions, report
 from fedcore.cli.fedjob.snapshot import take_snapshot
 from fedcore_operator.api.job import parse_job
-from fedcore_operator.api.names import claim_name, run_name
+from fedcore_operator.api.names import run_name
+from fedcore_operator.resources.checkpoint_volume import mounted_claim
 from support.events import Log, begin
 from support.fedjob_objects import UID, ago, ended, job, running, up
 
@@ -198,10 +199,11 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert spec["activeDeadlineSeconds"] > 0
 
 
-def test_the_claim_of_a_template_has_the_operators_name_for_it():
-    whole = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **job(spec=CLAIMED)}
+@pytest.mark.parametrize("status", [{"checkpointClaim": "named"}, {}], ids=["named in the status", "by an earlier operator"])
+def test_the_claim_of_a_template_has_the_operators_name_for_it(status):
+    whole = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **job(spec=CLAIMED, startTime="2026-11-25T12:00:00Z", **status)}
     snapshot, parsed = take_snapshot(whole), parse_job(whole)
-    assert snapshot.claim == claim_name(parsed)
+    assert snapshot.claim == mounted_claim(parsed)
     assert run_dir_of(snapshot).endswith(run_name(parsed))
 
 

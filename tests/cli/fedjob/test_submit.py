@@ -67,14 +67,10 @@ def test_the_digest_follows_the_code_and_not_the_job_file(project):
 
 
 def test_options_change_the_job(project):
-    (config_map,), job = objects(project / "job.yaml", "--name=other", "-n", "team", "--image=mine:1", "--storage=2Gi")
+    (config_map,), job = objects(project / "job.yaml", "--name=other", "-n", "team", "--image=mine:1")
     assert job["metadata"] == {"name": "other", "namespace": "team"}
     assert (config_map["metadata"]["name"][:14], config_map["metadata"]["namespace"]) == ("other-project-", "team")
     assert job["spec"]["workers"]["image"] == "mine:1"
-    assert job["spec"]["coordinator"]["checkpoint"]["volumeClaimTemplate"]["spec"]["resources"]["requests"] == {"storage": "2Gi"}
-    assert "coordinator" not in objects(project, "--no-volume")[1]["spec"]
-    edit(project, "  rounds: 5", "  rounds: 5\n  coordinator: {checkpoint: {claimName: results}}")
-    assert objects(project)[1]["spec"]["coordinator"] == {"checkpoint": {"claimName": "results"}}
 
 
 def test_files_can_be_ignored_but_not_the_task(project):

@@ -63,7 +63,18 @@ def test_many_workers_are_counted():
 @pytest.mark.parametrize(
     ("changes", "reason", "outcome"),
     [
-        pytest.param({}, "RestartedFromRoundOne", "the job has no checkpoint volume and starts again at round 1", id="without volume"),
+        pytest.param(
+            {"coordinator.checkpoint.url": "s3://bucket/a"},
+            "CoordinatorRestarted",
+            "the job continues from its latest checkpoint",
+            id="bucket",
+        ),
+        pytest.param(
+            {"coordinator.checkpoint.ephemeral": True},
+            "RestartedFromRoundOne",
+            "the job has no checkpoint volume and starts again at round 1",
+            id="without volume",
+        ),
         pytest.param(
             {"coordinator.checkpoint.claimName": "c"}, "CoordinatorRestarted", "the job continues from its latest checkpoint", id="volume"
         ),

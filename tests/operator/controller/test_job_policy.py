@@ -5,7 +5,7 @@ import pytest
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.reconcile import reconcile
-from support.operator_objects import NOW, SETTINGS, make_job, observe
+from support.operator_objects import NOW, SETTINGS, make_job, observe, running_status
 
 PLACEMENT = SETTINGS.model_copy(
     update={
@@ -16,6 +16,7 @@ PLACEMENT = SETTINGS.model_copy(
         "allowed_claims": ("site-*", "results"),
     }
 )
+OPEN = SETTINGS.model_copy(update={"allowed_service_accounts": ("*",), "allowed_secrets": ("*",)})
 NONE = PLACEMENT.model_copy(update={"templates": "none"})
 FIELDS = "jobs.templates=placement allows only"
 
@@ -64,7 +65,9 @@ def test_the_namespace_of_the_operator_is_its_own():
         pytest.param(pod(initContainers=[{"name": "x"}]), "spec.initContainers", '"x"', FIELDS, id="an init container"),
         pytest.param(pod(containers=[{"name": "x"}]), "spec.containers[0]", '"x"', f"{FIELDS} the container worker", id="a sidecar"),
         pytest.param(container(command=["sh"]), "containers[0].command", "sh", FIELDS, id="another command"),
-        pytest.param(container(envFrom=[{"secretRef": {"name": "theirs"}}]), "envFrom", "theirs", FIELDS, id="all keys of a Secret"),
+        pytest.param(
+            container(envFrom=[{"secretRef": {"name": "tracking-1"}}]), "envFrom", "tracking-1", FIELDS, id="all keys of a Secret"
+        ),
         pytest.param(
             {"workers.template": {"metadata": {"labels": {"app": "db"}}}}, "template.metadata", "db", FIELDS, id="labels that others select"
         ),
@@ -77,7 +80,7 @@ def test_the_namespace_of_the_operator_is_its_own():
         ),
         pytest.param(
             secret_variable("theirs"),
-            "env: secretKeyRef",
+            "env[0].valueFrom.secretKeyRef.name",
             "theirs",
             "jobs.allowed.secrets has tracking-*",
             id="another team's Secret, as a variable",
@@ -133,7 +136,55 @@ def test_what_placement_forbids(changes, field, value, rule):
     assert field in named
     assert value in named
     assert reason.startswith(rule)
-    assert forbidden_fields(make_job(changes), SETTINGS) == []
+    assert forbidden_fields(make_job(changes), OPEN) == []
+
+
+SECRET = {"name": "theirs"}
+FROM_SECRET = [{"name": "x", "envFrom": [{"secretRef": SECRET}]}]
+CREDENTIALS = {
+    "serviceAccountName": pod(serviceAccountName="theirs"),
+    "serviceAccount": pod(serviceAccount="theirs"),
+    "imagePullSecrets[0].name": pod(imagePullSecrets=[SECRET]),
+    "env[0].valueFrom.secretKeyRef.name": secret_variable("theirs"),
+    "containers[0].envFrom[0].secretRef.name": pod(containers=FROM_SECRET),
+    "initContainers[0].envFrom[0].secretRef.name": pod(initContainers=FROM_SECRET),
+    "ephemeralContainers[0].envFrom[0].secretRef.name": pod(ephemeralContainers=FROM_SECRET),
+    "volumes[0].secret.secretName": pod(volumes=[{"secret": {"secretName": "theirs"}}]),
+    "projected.sources[0].secret.name": pod(volumes=[{"projected": {"sources": [{"secret": SECRET}]}}]),
+    "csi.nodePublishSecretRef.name": pod(volumes=[{"csi": {"nodePublishSecretRef": SECRET}}]),
+    "csi.volumeAttributes.secretName": pod(volumes=[{"csi": {"volumeAttributes": {"secretName": "theirs"}}}]),
+    "iscsi.secretRef.name": pod(volumes=[{"iscsi": {"secretRef": SECRET}}]),
+    "data[0].volume.secret.secretName": data(volume={"secret": {"secretName": "theirs"}}),
+    "data[0].volume.csi.nodePublishSecretRef.name": data(volume={"csi": {"nodePublishSecretRef": SECRET}}),
+    "coordinator.template.spec.serviceAccountName": {"coordinator.template": {"spec": {"serviceAccountName": "theirs"}}},
+}
+
+
+@pytest.mark.parametrize("field", CREDENTIALS)
+def test_accounts_and_secrets_must_be_allowed_by_default(field):
+    job = make_job(CREDENTIALS[field])
+    (problem,) = forbidden_fields(job, SETTINGS)
+    assert f"{field}: theirs is forbidden; jobs.allowed." in problem
+    assert forbidden_fields(job, OPEN) == []
+
+
+def test_what_every_pod_has_may_be_named():
+    settings = SETTINGS.model_copy(update={"image_pull_secrets": ("theirs",)})
+    assert forbidden_fields(make_job(pod(serviceAccountName="default", imagePullSecrets=[SECRET])), settings) == []
+    assert forbidden_fields(make_job(secret_variable("theirs")), settings) != []
+
+
+def test_a_job_that_an_earlier_operator_accepted_keeps_its_account_until_it_changes():
+    changes = pod(serviceAccountName="theirs")
+    assert forbidden_fields(make_job(changes, running_status()), SETTINGS) == []
+    assert forbidden_fields(make_job(changes, running_status(), generation=4), SETTINGS) != []
+    assert forbidden_fields(make_job(changes, running_status(checkpointClaim="")), SETTINGS) != []
+
+
+def test_a_job_that_asks_for_a_queue_is_refused():
+    decision = reconcile(make_job(queue="team"), observe(), SETTINGS, NOW)
+    assert "does not support Kueue" in condition(decision.status, "Accepted").message
+    assert decision.actions == ()
 
 
 def test_a_user_who_may_only_create_jobs_gets_no_further():

@@ -56,13 +56,15 @@ def test_a_job_with_invalid_data_entries_continues():
     assert {"NotAccepted", "WorkerDisrupted"} <= {event.reason for event in decision.events}
 
 
-@pytest.mark.parametrize("make", [make_job, make_rejected_job], ids=["valid", "invalid"])
-def test_a_change_of_a_finished_job_is_observed_and_has_no_effect(make):
+@pytest.mark.parametrize(
+    ("make", "reason", "words"), [(make_job, "Finished", "increase spec.rounds"), (make_rejected_job, "InvalidJob", "spec.quorum")]
+)
+def test_a_change_of_a_finished_job_is_observed_and_has_no_effect(make, reason, words):
     job = make(status=make_status(("Complete", "True", "Completed"), observedGeneration=2, phase="Succeeded"))
     decision = reconcile(job, observe(), SETTINGS, NOW)
     accepted = condition(decision.status, "Accepted")
-    assert (decision.status.observed_generation, accepted.status, accepted.reason) == (3, "False", "Finished")
-    assert "delete it and apply it again" in accepted.message
+    assert (decision.status.observed_generation, accepted.status, accepted.reason) == (3, "False", reason)
+    assert words in accepted.message
     assert ([event.reason for event in decision.events], decision.actions, decision.status.phase) == (["NotAccepted"], (), "Succeeded")
     assert reconcile(make(status=decision.status), observe(), SETTINGS, NOW) == Decision(decision.status)
 

@@ -2,26 +2,51 @@
 
 import pytest
 
-from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, has_checkpoint_volume, run_volume_source
-from support.operator_objects import make_job
+from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints, run_volume_source
+from fedcore_operator.resources.pods import dry_run_manifests
+from support.operator_objects import SETTINGS, UID, make_job, running_status
+
+NEW = "mnist-0f3c5a7e-checkpoint"
+
+
+def mounted(job):
+    return run_volume_source(job).get("persistentVolumeClaim", {}).get("claimName")
+
+
+def created(checkpoint, settings=SETTINGS):
+    manifests = dry_run_manifests(make_job({"coordinator.checkpoint": checkpoint}), settings)
+    return next((one for one in manifests if one["kind"] == "PersistentVolumeClaim"), None)
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "is_persistent", "source"),
+    ("checkpoint", "claim", "is_kept"),
     [
-        pytest.param({}, False, {"emptyDir": {}}, id="none"),
-        pytest.param({"claimName": "mine"}, True, {"persistentVolumeClaim": {"claimName": "mine"}}, id="existing claim"),
-        pytest.param({"volumeClaimTemplate": {}}, True, {"persistentVolumeClaim": {"claimName": "mnist-checkpoint"}}, id="new claim"),
+        pytest.param({}, NEW, True, id="default"),
+        pytest.param({"volumeClaimTemplate": {}}, NEW, True, id="template"),
+        pytest.param({"claimName": "mine"}, "mine", True, id="existing claim"),
+        pytest.param({"url": "s3://bucket/run"}, None, True, id="bucket"),
+        pytest.param({"ephemeral": True}, None, False, id="ephemeral"),
     ],
 )
-def test_run_volume(checkpoint, is_persistent, source):
+def test_run_volume(checkpoint, claim, is_kept):
     job = make_job({"coordinator.checkpoint": checkpoint})
-    assert (has_checkpoint_volume(job), run_volume_source(job)) == (is_persistent, source)
+    assert (mounted(job), keeps_checkpoints(job), created(checkpoint) is not None) == (claim, is_kept, claim == NEW)
 
 
-def test_checkpoint_claim():
-    template = {"metadata": {"labels": {"a": "b"}}, "spec": {"storageClassName": "gp3", "resources": {"requests": {"storage": "1Gi"}}}}
-    claim = checkpoint_claim(make_job({"coordinator.checkpoint.volumeClaimTemplate": template}))
-    assert (claim["metadata"]["name"], claim["metadata"]["labels"]["a"]) == ("mnist-checkpoint", "b")
-    assert claim["spec"] == {"accessModes": ["ReadWriteOnce"], "storageClassName": "gp3", "resources": {"requests": {"storage": "1Gi"}}}
-    assert checkpoint_claim(make_job()) is None
+@pytest.mark.parametrize(("checkpoint", "claim"), [({}, None), ({"volumeClaimTemplate": {}}, "mnist-checkpoint")])
+def test_a_job_that_an_earlier_operator_started_keeps_its_volume(checkpoint, claim):
+    assert mounted(make_job({"coordinator.checkpoint": checkpoint}, running_status())) == claim
+
+
+def test_the_template_wins_over_the_chart():
+    settings = SETTINGS.model_copy(update={"checkpoint_size": "9Gi", "checkpoint_storage_class": "slow"})
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "slow", "resources": {"requests": {"storage": "9Gi"}}}
+    assert created({}, settings)["spec"] == spec
+    claim = created({"volumeClaimTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"storageClassName": "gp3"}}}, settings)
+    assert (claim["metadata"]["labels"]["a"], claim["spec"]) == ("b", {**spec, "storageClassName": "gp3"})
+
+
+@pytest.mark.parametrize("checkpoint", [{}, {"volumeClaimTemplate": {}}])
+def test_the_claim_is_deleted_with_the_job_only_on_request(checkpoint):
+    assert "ownerReferences" not in created(checkpoint)["metadata"]
+    assert [owner["uid"] for owner in created({**checkpoint, "whenDeleted": "Delete"})["metadata"]["ownerReferences"]] == [UID]

@@ -2,7 +2,6 @@
 
 import pytest
 
-from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.metadata import is_applied
 from fedcore_operator.resources.network_policy import network_policies
@@ -11,7 +10,7 @@ from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secr
 from fedcore_operator.resources.service import service
 from support.operator_objects import SETTINGS, UID, make_job
 
-JOB = make_job({"coordinator.checkpoint.volumeClaimTemplate": {}}, labels={"team": "ml"})
+JOB = make_job({"coordinator.checkpoint.whenDeleted": "Delete"}, labels={"team": "ml"})
 
 
 @pytest.mark.parametrize(
@@ -23,7 +22,7 @@ JOB = make_job({"coordinator.checkpoint.volumeClaimTemplate": {}}, labels={"team
         key_secret(JOB, "k"),
         join_secret(JOB, "k", 0, 1),
         tls_secret(JOB, 1, b""),
-        checkpoint_claim(JOB),
+        dry_run_manifests(JOB, SETTINGS)[-1],
     ],
     ids=lambda manifest: f"{manifest['kind']} {manifest['metadata']['name']}",
 )

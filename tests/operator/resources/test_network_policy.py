@@ -57,5 +57,10 @@ def test_only_jobs_with_sites_can_be_reached_through_the_gateway():
     assert allowed == [False, True]
 
 
+def test_a_bucket_opens_only_dns():
+    coordinator, _ = network_policies(make_job({"coordinator.checkpoint.url": "s3://bucket/run"}), SETTINGS)
+    assert [rule["to"] for rule in coordinator["spec"]["egress"]] == [SETTINGS.dns]
+
+
 def test_disabled():
     assert network_policies(make_job(), SETTINGS.model_copy(update={"network_policy": False})) == ()

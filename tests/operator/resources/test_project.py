@@ -21,7 +21,7 @@ INSTALL = ["--requirement=scikit-learn>=1.5", "--index=https://index.example.com
 
 
 def containers(changes):
-    pods = [pod["spec"] for pod in dry_run_manifests(make_job(changes), WITH_INDEX)]
+    pods = [pod["spec"] for pod in dry_run_manifests(make_job(changes), WITH_INDEX) if pod["kind"] == "Pod"]
     return {one["name"]: one for pod in pods for one in (*pod["containers"], *pod.get("initContainers", ()))}
 
 

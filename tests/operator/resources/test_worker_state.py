@@ -44,8 +44,8 @@ def test_a_private_job_needs_a_claim_for_its_ledgers():
 
 def test_client_level_privacy_needs_a_claim_for_the_coordinators_ledger():
     private = {"privacy": {"unit": "client", "epsilon": 3}, "workers.stateClaimName": "state"}
-    (problem,) = template_problems(make_job(private | {"coordinator": {"checkpoint": {}}}).spec)
-    assert "set coordinator.checkpoint" in problem
+    (problem,) = template_problems(make_job(private | {"coordinator": {"checkpoint": {"ephemeral": True}}}).spec)
+    assert "remove coordinator.checkpoint.ephemeral" in problem
     assert template_problems(make_job({"privacy": private["privacy"], "coordinator": {"checkpoint": {"claimName": "run"}}}).spec) == []
 
 

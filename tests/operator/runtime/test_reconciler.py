@@ -62,6 +62,8 @@ class MemoryApi:
             return ApiResponse(409, {"message": "exists"})
         stored = copy.deepcopy(manifest)
         stored["metadata"] |= {"uid": f"u{next(self._ids)}", "resourceVersion": "5", "creationTimestamp": "2026-11-25T12:00:00Z"}
+        if kind == "PersistentVolumeClaim":
+            stored["spec"].setdefault("storageClassName", "default")
         if kind == "Event":
             return ApiResponse(201 if self.events.setdefault(name, stored) is stored else 409, stored)
         if not dry_run:
@@ -97,7 +99,7 @@ class MemoryApi:
         return [name for requested, name in self.requests if requested == verb]
 
     def pods(self):
-        return [name for kind, name in self.objects if kind == "Pod"]
+        return sorted(name for kind, name in self.objects if kind == "Pod")
 
     @property
     def accepted(self):
@@ -154,7 +156,7 @@ def test_the_status_is_written_first_and_events_are_posted_last(api):
 
 def test_a_second_reconcile_creates_nothing(api):
     reconcile(api, times=2)
-    assert [name for name in api.names("create") if name in PODS] == PODS
+    assert sorted([name for name in api.names("create") if name in PODS]) == PODS
 
 
 def test_a_new_operator_only_repairs_what_was_changed(api):
@@ -187,7 +189,7 @@ def test_no_pod_is_created_before_the_claim_that_it_mounts(api):
     api.job["spec"]["workers"] |= {"replicas": 100, **STATE}
     for _ in range(2):
         reconcile(api)
-        claims = [name for kind, name in api.objects if kind == "PersistentVolumeClaim"]
+        claims = sorted(name for _, name in api.objects if name.endswith("-state"))
         assert claims == [f"{name.removesuffix('-1')}-state" for name in api.pods() if "worker" in name]
     assert len(claims) == 100
 
@@ -290,6 +292,25 @@ def test_the_next_operator_posts_the_end_of_a_job_once(api):
     for _ in range(2):
         reconcile(api, times=2)
     assert [event["reason"] for event in api.events.values()] == ["CoordinatorFailed"]
+
+
+def test_a_job_that_fails_again_has_a_second_event_and_the_same_claim(api):
+    fail_job(api)
+    reconcile(api)
+    api.job["spec"]["resumeCount"] = api.job["metadata"]["generation"] = 2
+    reconcile(api, times=2)
+    api.objects["Pod", "mnist-coordinator-2"]["status"] = api.objects["Pod", PODS[0]]["status"]
+    reconcile(api, times=2)
+    assert [event["reason"] for event in api.events.values()] == ["CoordinatorFailed", "Continued", "CoordinatorFailed"]
+
+
+def test_a_job_whose_claim_was_deleted_does_not_start_over(api):
+    fail_job(api)
+    del api.objects["PersistentVolumeClaim", api.job["status"]["checkpointClaim"]]
+    api.job["status"]["progress"] = {"round": 1}
+    api.job["spec"]["resumeCount"] = api.job["metadata"]["generation"] = 2
+    reconcile(api, times=2)
+    assert (api.accepted.reason, api.job["status"]["phase"]) == ("CannotContinue", "Failed")
 
 
 def test_an_event_that_has_expired_is_not_posted_again(api):

@@ -201,7 +201,7 @@ spec:
                     x-kubernetes-list-type: atomic
                 required: [configMaps, sha256]
               rounds:
-                description: Number of rounds to train. Can be increased while the job runs.
+                description: Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
                 type: integer
                 minimum: 1
                 maximum: 100000
@@ -709,13 +709,13 @@ spec:
                     maximum: 100
                     default: 3
                   checkpoint:
-                    description: Volume for the coordinator's run directory (Kubernetes only). Without one, a restarted coordinator begins at round 1.
+                    description: Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job.
                     type: object
                     default:
                       keep: 3
                     properties:
                       volumeClaimTemplate:
-                        description: PersistentVolumeClaim to create for the job. It is deleted with the job.
+                        description: PersistentVolumeClaim to create for the job. If unset, the operator's chart decides size and StorageClass.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       claimName:
@@ -730,6 +730,13 @@ spec:
                         type: string
                         pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
                         maxLength: 400
+                      whenDeleted:
+                        description: What happens to the claim that the operator has created when the job is deleted, also by its TTL. If unset, ``Retain``.
+                        type: string
+                        enum: [Retain, Delete]
+                      ephemeral:
+                        description: Use no volume. The model is then lost when the job ends, and a restarted coordinator begins at round 1.
+                        type: boolean
                       keep:
                         description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one.
                         type: integer
@@ -739,6 +746,10 @@ spec:
                     x-kubernetes-validations:
                     - message: set claimName or volumeClaimTemplate, not both
                       rule: '!(has(self.claimName) && has(self.volumeClaimTemplate))'
+                    - message: an ephemeral run directory has no storage; remove ephemeral or the storage
+                      rule: '!self.?ephemeral.orValue(false) || !(has(self.claimName) || has(self.volumeClaimTemplate) || has(self.url))'
+                    - message: whenDeleted applies only to a volume that the operator creates; remove it
+                      rule: '!has(self.whenDeleted) || has(self.volumeClaimTemplate) || !(has(self.claimName) || has(self.url) || self.?ephemeral.orValue(false))'
               failurePolicy:
                 description: How failed processes are restarted.
                 type: object
@@ -774,18 +785,23 @@ spec:
                 description: Stop the job and delete its pods; keep its state so that it can be resumed.
                 type: boolean
                 default: false
+              resumeCount:
+                description: Increase it to continue a job that has failed, from its latest checkpoint (Kubernetes only). ``kubectl fedjob resume`` does so.
+                type: integer
+                minimum: 0
+                maximum: 100000
               startupDeadlineSeconds:
                 description: Time limit until enough workers for a quorum are ready. 0 means no limit. If unset, 1800, or no limit in a job with sites.
                 type: integer
                 minimum: 0
                 maximum: 604800
               activeDeadlineSeconds:
-                description: Time limit of the job. It is reset when a suspended job is resumed.
+                description: Time limit of the job. It is reset when a job is resumed or continued.
                 type: integer
                 minimum: 1
                 maximum: 31536000
               ttlSecondsAfterFinished:
-                description: Time after the job ends at which the FederatedJob is deleted. If unset, it is kept.
+                description: Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The checkpoint volume is kept by default.
                 type: integer
                 minimum: 0
                 maximum: 31536000
@@ -1094,7 +1110,7 @@ spec:
                 type: string
                 enum: ['', Pending, Suspended, Starting, Running, Degraded, Succeeded, Failed]
               startTime:
-                description: Time at which the job was started or last resumed.
+                description: Time at which the job was started, or last resumed or continued.
                 type: string
                 format: date-time
               quorumFirstMetTime:
@@ -1118,6 +1134,31 @@ spec:
                     type: string
                     maxLength: 512
                 required: [coordinator, worker]
+              checkpointClaim:
+                description: PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts.
+                type: string
+                maxLength: 253
+              observedResumeCount:
+                description: The ``spec.resumeCount`` that has been acted on. A higher one continues the job.
+                type: integer
+                minimum: 0
+              continuation:
+                description: The latest time that the job was continued after its end. Restarts and disruptions are counted from then.
+                type: object
+                properties:
+                  count:
+                    description: Number of times that the job has been continued.
+                    type: integer
+                    minimum: 0
+                  rounds:
+                    description: '``spec.rounds`` at that time.'
+                    type: integer
+                    minimum: 0
+                  firstAttempt:
+                    description: First attempt of the coordinator since then.
+                    type: integer
+                    minimum: 1
+                required: [count, rounds, firstAttempt]
               attemptBase:
                 description: Attempt of the workers that ``workerIndexes`` does not list.
                 type: integer
@@ -1587,14 +1628,8 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
         - message: spec.privacy is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
-        - message: spec.project is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
-        - message: spec.coordinator is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (self.spec.coordinator == oldSelf.spec.coordinator)'
-        - message: spec.workers.image is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
-        - message: spec.workers.template is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
+        - message: spec.coordinator.checkpoint is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'
         - message: spec.workers.stateClaimTemplate is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'
         - message: spec.workers.stateClaimName is immutable once the job has started
@@ -1609,6 +1644,14 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.mode) == has(oldSelf.spec.evaluation.mode) && (!has(self.spec.evaluation.mode) || self.spec.evaluation.mode == oldSelf.spec.evaluation.mode))'
         - message: spec.evaluation.baselines is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.baselines) == has(oldSelf.spec.evaluation.baselines) && (!has(self.spec.evaluation.baselines) || self.spec.evaluation.baselines == oldSelf.spec.evaluation.baselines))'
+        - message: spec.project is immutable once the job has started, until it ends
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
+        - message: spec.coordinator is immutable once the job has started, until it ends
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (self.spec.coordinator == oldSelf.spec.coordinator)'
+        - message: spec.workers.image is immutable once the job has started, until it ends
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
+        - message: spec.workers.template is immutable once the job has started, until it ends
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
         - message: workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started
           rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && !(has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''required'' : size(self.spec.workers.sites) > 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound'
         - message: workers.replicas is immutable once a job with evaluators has started
