@@ -27,8 +27,8 @@ from fedcore.cli.report import current_summary, find_run
 from fedcore.cli.validate import find_job_file
 from fedcore.files.sync import write_atomically
 from fedcore.flower.detection import is_flower_app
-from fedcore.protocol.events import RunFinished, VersionEvaluated
-from fedcore.protocol.reasons import Phase
+from fedcore.protocol.events import VersionEvaluated
+from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.report.run_directory import (
     BEST_MODEL,
     EVENTS,
@@ -39,8 +39,8 @@ from fedcore.report.run_directory import (
     TASK_CHECKSUM,
     RunDirectoryError,
     find_process,
-    is_finished,
     open_run_directory,
+    read_end,
     read_events,
 )
 from fedcore.report.tables import Tables, metric_columns, with_all_columns
@@ -104,7 +104,8 @@ def run(
     parameters
         Parameters of the task. It receives them as strings.
     run_dir
-        Directory for the run's files. An unfinished run in it is resumed, if the task is unchanged.
+        Directory for the run's files. A run in it continues if it was interrupted, has failed, or is given more rounds.
+        The task's code may change only after a failure.
         Default: ``runs/<UTC>-<job>``.
     report : bool
         Whether to write report.html and plots at the end, which takes a few seconds.
@@ -114,7 +115,7 @@ def run(
     Raises
     ------
     RunError
-        The job is invalid or has failed, or ``run_dir`` contains an unfinished run of different code.
+        The job is invalid or has failed, or ``run_dir`` contains a run of different code.
     KeyboardInterrupt
         The run was interrupted, and can be resumed from its directory.
     """
@@ -141,7 +142,7 @@ def run(
     name = re.sub("[^a-z0-9]+", "-", getattr(task, "__name__", "python").lower())[:45].strip("-") or "python"
     folder, checked = _read_job(job, name, {field: str(value) for field, value in given.items() if value is not None})
     checksum = _task_checksum(checked.spec.task.worker_entrypoint, files, folder)
-    if run_dir is not None and (files or not _has_ended(Path(run_dir))):  # a module may have both the task and a corrected strategy
+    if run_dir is not None and not _may_be_corrected(Path(run_dir), has_own_module=bool(files)):
         _check_same_task(Path(run_dir), checksum)
     try:
         directory = open_run_directory(checked, None if run_dir is None else Path(run_dir), Path("runs"))
@@ -326,20 +327,20 @@ def _task_checksum(entrypoint: str, files: Mapping[str, bytes], folder: Path | N
     return hashlib.sha256(json.dumps(hash_sources(entrypoint, folder), sort_keys=True).encode()).hexdigest()
 
 
-def _has_ended(run_dir: Path) -> bool:
-    return any(isinstance(event, RunFinished) for event in read_events(run_dir / EVENTS))
+def _may_be_corrected(run_dir: Path, *, has_own_module: bool) -> bool:
+    """Return whether a run has failed in a way that may need a change to the task's module, which may also have the strategy."""
+    end = read_end(run_dir)
+    return end is not None and end.phase is Phase.FAILED and not (has_own_module and end.reason == EndReason.STRATEGY_FAILED)
 
 
 def _check_same_task(run_dir: Path, checksum: str) -> None:
-    """Raise a `RunError` if the directory contains an unfinished run of different code."""
+    """Raise a `RunError` if the directory contains a run of different code."""
     try:
         started_with = (run_dir / TASK_CHECKSUM).read_text("ascii")
     except OSError:
         return
-    if started_with != checksum and (run_dir / EVENTS).exists() and not is_finished(run_dir):
-        raise RunError(
-            f"{run_dir} contains an unfinished run whose task had different code or values; undo the change, or choose another directory"
-        )
+    if started_with != checksum and (run_dir / EVENTS).exists():
+        raise RunError(f"{run_dir} contains a run whose task had different code or values; undo the change, or choose another directory")
 
 
 def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Popen[bytes]:

@@ -128,7 +128,8 @@ def run(
         Path | None,
         typer.Option(
             envvar="FEDCORE_RUN_DIR",
-            help="Output directory. If it contains an unfinished run, that run is resumed. Default: runs/<UTC>-<job>.",
+            help="Output directory. A run in it continues if it was interrupted, has failed, or gets more rounds. "
+            "Default: runs/<UTC>-<job>.",
         ),
     ] = None,
     port: Annotated[

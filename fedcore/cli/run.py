@@ -202,7 +202,7 @@ def run_view(plan: Plan, options: RunOptions) -> AbstractContextManager[View]:
 
 
 def _next_commands(options: RunOptions, phase: str, run_dir: str) -> list[str]:
-    if phase == "Interrupted":
+    if phase in {"Interrupted", "Failed"}:
         return [resume_command(Path(run_dir))]
     if options.job is None:
         return ["fedcore init my-project"]

@@ -98,7 +98,8 @@ def why(run: str) -> int:
         text = explain_end(name, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
     for sentence in [] if running else describe_caveats(summary):
         text.add(sentence, WORKER_LOGS)
-    commands = {"logs": f"fedcore logs {name}", "again": "run the job again", "resume": resume_command(run_dir)}
+    resume = resume_command(run_dir)
+    commands = {"logs": f"fedcore logs {name}", "again": f"continue it with `{resume}`", "resume": resume}
     print(wrapped(text.paragraphs(job=summary["job"], n="", **commands)))
     return 0
 

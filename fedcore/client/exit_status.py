@@ -37,6 +37,7 @@ class Cause(StrEnum):
 
     POLICY = "the policy of its site does not allow what the job asks for"
     VIOLATION = "secure aggregation refused a request of the coordinator"
+    ROLLBACK = "its site has to approve that rounds are repeated"
     CHANGED_TERMS = "the coordinator changed the job after this worker had joined it"
     VERSION = "it has another version of secure aggregation"
     NO_DATA = "it has no training samples"

@@ -81,6 +81,8 @@ class WorkerOptions(ProcessOptions):
     colluding: int = Field(1, ge=0)
     """With secure aggregation: number of organizations that may collude with the coordinator. The job may assume more. The default
     applies only to a site, or with --secure-aggregation, --roster or --policy."""
+    approve_rollback: str = Field("", pattern=r"^(\d+:\d+)?$")
+    """With secure aggregation: agree to repeat rounds that the coordinator has lost. The worker's error message has the value."""
     clip_norm: float | None = Field(None, gt=0)
     """Clip each delta from the global model to this L2 norm, or to the job's limit if that is smaller."""
     privacy_ledger: Path | None = None

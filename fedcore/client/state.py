@@ -43,12 +43,23 @@ class StateStore:
         sync_directory(self._folder)
 
     def discard_after(self, counted: int) -> list[tuple[int, bool]]:
-        """Delete the snapshots of rounds after ``counted``. Return the round of each other one, oldest first, and whether it is pending."""
+        """Delete the snapshots of rounds after ``counted``. Return the round of each other one, oldest first, and whether it is pending.
+
+        Raises
+        ------
+        WeightsFormatError
+            The run has gone back further than the snapshots reach. Nothing was deleted.
+        """
         try:
             names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - half the time, for each simulated client
         except FileNotFoundError:
             return []
         snapshots = sorted((int(number), kind) for number, _, kind in names if number.isdigit() and kind in {_PENDING, _COMMITTED})
+        if 0 < counted < min(snapshots, default=(0,))[0] and sum(kind == _COMMITTED for _, kind in snapshots) >= _KEPT:
+            raise WeightsFormatError(
+                f"the run has gone back to round {counted}, but the oldest client state is that of round {snapshots[0][0]}; "
+                f"restore a later checkpoint, or delete {self._folder} to go on with the initial client state"
+            )
         for number, kind in snapshots:
             if number > counted:
                 self._path(number, kind).unlink()

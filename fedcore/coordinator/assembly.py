@@ -39,6 +39,7 @@ def build_engine(
     lost_seconds: float = 0.0,
     evaluations: Sequence[VersionEvaluated] = (),
     held: HeldSum | None = None,
+    rollbacks: int = 0,
     curator: Curator | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
@@ -61,13 +62,15 @@ def build_engine(
         Recorded evaluations of the checkpoint's global model.
     held : HeldSum, optional
         Masked sum of the round after the checkpoint, if one was stored.
+    rollbacks : int
+        How often the run has gone back to an earlier global model.
     curator : Curator, optional
         Required with client-level privacy. The aggregator must use the same one.
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
     plain = PlainRounds(state) if curator is None else ClientPrivateRounds(state, curator)
-    protocol = plain if spec.masking is None else SecureRounds(state, held)
+    protocol = plain if spec.masking is None else SecureRounds(state, held, rollbacks)
     features: list[Feature] = [LateUpdates(state), ModelSelection(state)]
     if spec.strategy is not None:
         features.append(StrategyRounds(state))

@@ -74,7 +74,7 @@ class CoordinatorOptions(ServerOptions):
     job: Path
     """Job file (YAML or JSON). Changes take effect while the job runs."""
     run_dir: Path
-    """Output directory. If it contains an unfinished run, that run is resumed."""
+    """Output directory. A run in it continues if it was interrupted, has failed, or is given more rounds."""
     metrics_port: int = Field(9464, ge=0, le=65535)
     """Port for metrics, health, progress and the live page; 0 picks a free port."""
     metrics_host: str = "127.0.0.1"

@@ -1,7 +1,8 @@
 """The coordinator's job file. It is reloaded when it changes, and each change becomes an input of the engine.
 
 It is a FederatedJob, or the job with instructions from a supervisor such as the operator: ``{name, namespace, uid, generation, spec,
-gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}]}``.
+gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
+continuations}``.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ class JobInput:
     end: tuple[EndReason, str] | None = None
     exits: tuple[WorkerExited | WorkerGaveUp, ...] = ()
     """How each worker's last process exited, for display."""
+    continuations: int = 0
+    """How often the supervisor has asked to continue the run after its end. It is read only at the start."""
 
 
 class _End(BaseModel):
@@ -52,6 +55,7 @@ class _Instructions(BaseModel):
     gone_cause: _End | None = None
     end: _End | None = None
     exits: tuple[Annotated[WorkerExited | WorkerGaveUp, Field(discriminator="event")], ...] = ()
+    continuations: int = 0
 
 
 def read_job_input(path: Path) -> JobInput:
@@ -83,7 +87,7 @@ def read_job_input(path: Path) -> JobInput:
             [Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"]) for found in error.errors()]
         ) from None
     cause, end = (None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end))
-    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits)
+    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations)
 
 
 def changes(before: JobInput, after: JobInput) -> list[Input]:

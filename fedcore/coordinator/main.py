@@ -34,6 +34,7 @@ from fedcore.coordinator.startup import open_curator, open_initial, read_certifi
 from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
 from fedcore.coordinator.storage.event_log import EventLog, active_seconds, append_missing_events, last_size, lost_seconds
 from fedcore.coordinator.storage.held_sums import HeldSums
+from fedcore.coordinator.storage.recovery import recover
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
@@ -41,7 +42,7 @@ from fedcore.files.fingerprint import fingerprint, hash_file
 from fedcore.files.sync import write_atomically
 from fedcore.process.log import log_event, log_failure
 from fedcore.process.options import is_loopback
-from fedcore.protocol.events import CoordinatorResumed, Listening, RunStarted, SpecChanged, VersionEvaluated
+from fedcore.protocol.events import CoordinatorResumed, Listening, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
 from fedcore.report.run_directory import (
     JOB,
@@ -52,9 +53,12 @@ from fedcore.report.run_directory import (
     VERSIONS,
     RunDirectoryLockedError,
     RunMismatchError,
+    check_same_job,
     check_same_run,
+    count_continuations,
     lock_run_dir,
     name_process,
+    read_end,
     reopen_run,
 )
 from fedcore.report.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
@@ -150,13 +154,8 @@ class Coordinator:
     async def run(self) -> int:
         """Serve the job until it ends or a signal arrives, and return the exit code."""
         options = self._options
-        try:
-            check_same_run(self._input.job, options.run_dir)
-        except RunMismatchError as error:
-            end = None if options.termination_file is None else repeat_end(self._input.job, options.run_dir, options.termination_file)
-            if end is None:
-                raise StartupError(str(error)) from None
-            return end.exit_code
+        if (exit_code := self._check_run_directory()) is not None:
+            return exit_code
         stopped = self._watch_signals()
         try:
             name_process(options.run_dir)
@@ -168,6 +167,24 @@ class Coordinator:
             return await self._serve(runtime, resumed, initial, stopped)
         finally:
             runtime.stop()
+
+    def _check_run_directory(self) -> int | None:
+        """Return None if the job can run in its directory. A supervisor that has not asked to continue a run gets its end again."""
+        job, run_dir, termination_file = self._input.job, self._options.run_dir, self._options.termination_file
+        try:
+            if termination_file is None or (end := read_end(run_dir)) is None:
+                check_same_run(job, run_dir)
+                return None
+            check_same_job(job, run_dir)
+        except RunMismatchError as error:
+            raise StartupError(str(error)) from None
+        if self._input.continuations <= count_continuations(run_dir):
+            return repeat_end(end, run_dir, termination_file)
+        try:
+            check_same_run(job, run_dir)
+        except RunMismatchError as error:
+            return repeat_end(end, run_dir, termination_file, f"cannot continue: {error}")
+        return None
 
     def exit(self, exit_code: int) -> int:
         """Return the exit code. If a tracker hangs, end the process at once; everything else is on disk."""
@@ -232,7 +249,7 @@ class Coordinator:
         initial = None
         if resumed is None and given:
             initial = open_initial(options.job.parent / given, options.run_dir / SPOOL, any_length=job.spec.aggregation.any_length)
-        reopen_run(options.run_dir)
+        reopen_run(options.run_dir, self._input.continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
         counters = Counters(event_log.past)
         event_log.watcher = counters.take
@@ -247,9 +264,7 @@ class Coordinator:
         sums = None if job.spec.masking is None else HeldSums(options.run_dir / SUM)
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
-        evaluations = [
-            event for event in event_log.past if isinstance(event, VersionEvaluated) and saved and event.version == saved.version
-        ]
+        recovery = recover(event_log.past, versions.damage, resumed, sums)
         curator = open_curator(job, options.run_dir / LEDGER, run_id, 0 if resumed is None else resumed.version)
         engine = build_engine(
             job.spec,
@@ -258,8 +273,9 @@ class Coordinator:
             saved=saved,
             active_seconds=active_seconds(event_log.past),
             lost_seconds=lost_seconds(event_log.past),
-            evaluations=evaluations,
-            held=None if saved is None or sums is None else sums.read(saved.version + 1),
+            evaluations=recovery.evaluations,
+            held=recovery.held,
+            rollbacks=recovery.rollbacks,
             curator=curator,
         )
         if self._make_view is not None:
@@ -285,6 +301,11 @@ class Coordinator:
             event_log.append(CoordinatorResumed(round=engine.current_round + 1, version=engine.version))
             if engine.size != last_size(event_log.past):
                 event_log.append(SpecChanged(**engine.size))
+        for event in recovery.events:
+            event_log.append(event)
+        if recovery.events:
+            event_log.sync()
+            versions.set_aside()
         spool = Spool(options.run_dir / SPOOL)
         aggregator: Callable[..., Aggregator] = Aggregator
         if job.spec.strategy is not None:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.engine.messages import JobEnd
 from fedcore.files.fingerprint import hash_file
 from fedcore.process.log import log_event
-from fedcore.protocol.events import RunFinished
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.report.run_directory import (
     EVENTS,
     MODEL,
     SUMMARY,
-    RunMismatchError,
-    check_same_job,
-    is_finished,
     publish_best_version,
     publish_newest_version,
     read_events,
@@ -30,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from fedcore.spec import FederatedJob
+    from fedcore.protocol.events import RunFinished
 
 
 _TERMINATION_BYTES = 4096
@@ -100,31 +97,14 @@ def _selection(summary: Mapping[str, Any]) -> dict[str, Any]:
     return {"main_metric": main} | ({} if best is None else {"best_round": best["round"], "best_value": best["metrics"][main]})
 
 
-def repeat_end(job: FederatedJob, run_dir: Path, termination_file: Path) -> JobEnd | None:
-    """Rewrite the final files of a finished run of this job and return how it ended, or None if the directory has no such run.
+def repeat_end(end: RunFinished, run_dir: Path, termination_file: Path, note: str = "") -> int:
+    """Rewrite the final files of a run that has ended, and return its exit code. ``note`` replaces the message for the supervisor.
 
     If a coordinator is killed between the end of the run and its termination message, its supervisor starts another one. That one writes
     the missing files and exits with the same code.
     """
-    if not is_finished(run_dir):
-        return None
-    try:
-        check_same_job(job, run_dir)
-    except RunMismatchError:
-        return None
-    event_log = EventLog(run_dir)
-    try:
-        end = _end_of(event_log, run_dir)
-        log_event("end_repeated", phase=str(end.phase), reason=str(end.reason))
-        ResultWriter(run_dir, event_log, termination_file).write(end)
-    finally:
-        event_log.close()
-    return end
-
-
-def _end_of(event_log: EventLog, run_dir: Path) -> JobEnd:
-    finished = next((event for event in reversed(event_log.past) if isinstance(event, RunFinished)), None)
-    if finished is None:  # the disk was too full for the last event, but not for the summary
-        finished = RunFinished.model_validate(json.loads((run_dir / SUMMARY).read_text("utf-8")))
-    reason = EndReason(finished.reason)
-    return JobEnd(finished.phase, reason, finished.message, EXIT_CODE[reason])
+    reason = EndReason(end.reason)
+    with closing(EventLog(run_dir)) as event_log:
+        log_event("end_repeated", phase=str(end.phase), reason=str(reason), message=note or None)
+        ResultWriter(run_dir, event_log, termination_file).write(JobEnd(end.phase, reason, note or end.message, EXIT_CODE[reason]))
+    return EXIT_CODE[reason]

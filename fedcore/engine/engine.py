@@ -276,4 +276,6 @@ class Engine(Driver):
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
+            if event.final and not self._is_trained:  # the run had ended, and now continues as if it had not
+                continue
             note_evaluation(state, self.dispatcher.features, event)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.files.sync import sync_file
-from fedcore.protocol.events import parse_event
-from fedcore.report.run_directory import EVENTS
+from fedcore.report.run_directory import EVENTS, read_event
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -36,7 +35,7 @@ class EventTail:
             return []
         end = added.rfind(b"\n") + 1
         self._at += end
-        events = (parse_event(line) for line in added[:end].splitlines(keepends=True))
+        events = (read_event(line) for line in added[:end].splitlines(keepends=True))
         return [event for event in events if event is not None]
 
     def append_after(self, line: bytes) -> None:

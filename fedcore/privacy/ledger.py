@@ -1,7 +1,7 @@
 """A dataset's privacy ledger: one JSON line per round of private training or evaluation on it, across all jobs.
 
 Training is charged before it starts, so a crash still spends the budget. Reading, checking and charging happen under one lock, so two jobs
-cannot both spend the remaining budget.
+cannot both spend the remaining budget. Each line has a checksum, so that a damaged digit cannot lower what is spent.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 from contextlib import contextmanager
 from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from pydantic import ValidationError
-
+from fedcore.files.checksums import dump_checked, load_checked
 from fedcore.files.lock import lock_file
 from fedcore.files.sync import sync_directory, sync_file
 from fedcore.privacy.accounting import GaussianSteps
@@ -56,7 +56,7 @@ class Ledger:
     def charge(self, charge: Charge) -> None:
         """Append a charge. It is durable when this returns."""
         self._file.seek(self._length)
-        self._length += self._file.write(charge.model_dump_json().encode() + b"\n")
+        self._length += self._file.write(dump_checked(charge.model_dump(mode="json")) + b"\n")
         self._file.truncate()
         self._file.flush()
         sync_file(self._file.fileno())
@@ -102,14 +102,22 @@ def _parse(path: Path, content: bytes) -> tuple[list[Charge], int]:
     charges = []
     try:
         for line in lines:
-            charges.append(Charge.model_validate_json(line))  # noqa: PERF401 - the message needs the number of the line
-    except ValidationError:
+            charges.append(_parse_line(line))  # noqa: PERF401 - the message needs the number of the line
+    except ValueError:
         pass
     else:
         # A complete charge without a trailing newline may have been spent, and the file then saved by an editor.
         if start.startswith(torn[: len(start)]) and not torn.rstrip().endswith(b"}"):
             return charges, len(content) - len(rest)
-    raise AccountingError(f"{path}:{len(charges) + 1}: not a complete line of a privacy ledger; repair it, or restore the file")
+    raise AccountingError(f"{path}:{len(charges) + 1}: this line of the privacy ledger is damaged; restore the file from a backup")
+
+
+@lru_cache(maxsize=4096)  # the whole ledger is read for each round
+def _parse_line(line: bytes) -> Charge:
+    fields, _ = load_checked(line)
+    if not fields.keys() <= Charge.model_fields.keys():
+        raise ValueError("unknown key")
+    return Charge.model_validate(fields)
 
 
 @contextmanager

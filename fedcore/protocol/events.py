@@ -105,6 +105,45 @@ class CoordinatorResumed(Event):
     """Version of the latest checkpoint; null if there was none."""
 
 
+class RunContinued(Event):
+    """A run that had ended was started again. This line replaces its ``run_finished``."""
+
+    event: Literal["run_continued"] = "run_continued"
+    reason: str = ""
+    """Why it had ended; empty if no coordinator recorded that."""
+    message: str = ""
+    paused_s: float = 0.0
+    """Time since the previous event."""
+    continuations: int = 0
+    """How often the operator has asked to continue the run."""
+
+
+class RolledBack(Event):
+    """Finished work is lost, so the run goes back to an earlier global model. With secure aggregation, each site has to approve that."""
+
+    event: Literal["rolled_back"] = "rolled_back"
+    version: int | None
+    """Version that the run goes back to; null if it starts over."""
+    problem: str
+    """What is damaged or missing."""
+
+
+class FileDamaged(Event):
+    """An earlier global model that was retained, such as the best one, does not match its checksum. Training goes on without it."""
+
+    event: Literal["file_damaged"] = "file_damaged"
+    version: int
+    problem: str
+
+
+class ClockJumped(Event):
+    """The system clock was set, or the machine was suspended, since the previous event. That does not count as running time."""
+
+    event: Literal["clock_jumped"] = "clock_jumped"
+    seconds: float
+    """Negative if the clock went back."""
+
+
 class SpecChanged(Event):
     """The job was changed while running. The values are the new ones."""
 
@@ -476,7 +515,7 @@ class FinishFailed(Event):
 
 
 class RunFinished(Event):
-    """The job has ended. The last line, apart from later resumes of an interrupted run."""
+    """The job has ended. If the run is continued, ``run_continued`` replaces this line."""
 
     omitted_if_none = frozenset({"exit_code", "bytes_sent", "bytes_received", "linger_s"})
 
@@ -496,6 +535,10 @@ class RunFinished(Event):
 LogEvent: TypeAlias = (
     RunStarted
     | CoordinatorResumed
+    | RunContinued
+    | RolledBack
+    | FileDamaged
+    | ClockJumped
     | SpecChanged
     | Listening
     | WorkerRegistered

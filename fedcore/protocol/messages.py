@@ -418,6 +418,8 @@ class TaskOrder(Message):
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are needed, so the tensors may be empty."""
     baseline: BaselineOrder | None = None
     """For finish, with ``evaluation.baselines``."""
+    rollbacks: int | None = None
+    """With secure aggregation: how often the run has gone back to an earlier global model, if ever. Rounds are then repeated."""
     reason: str = ""
     """For stop: an ``EndReason`` if the job has ended, ``Retired`` if the job continues with fewer workers."""
 

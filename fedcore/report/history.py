@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.protocol.events import (
     BaselineMissing,
+    ClockJumped,
     CoordinatorResumed,
     Event,
+    FileDamaged,
     FinishFailed,
     PrecisionLost,
     QuorumLost,
     QuorumRegained,
+    RolledBack,
     RoundClosed,
     RoundDeadlineMissed,
     RoundOpened,
+    RunContinued,
     RunFinished,
     RunStarted,
     SiteEvaluated,
@@ -202,6 +207,12 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
     match event:
         case CoordinatorResumed():
             return "coordinator_resumed", f"the coordinator was restarted after round {event.version}"
+        case RunContinued():
+            return "run_continued", f"the run was continued{f' after it had ended: {event.reason}' if event.reason else ''}"
+        case RolledBack():
+            return "rolled_back", f"the run went back to the model of round {event.version or 0}: {event.problem}"
+        case FileDamaged():
+            return "file_damaged", event.problem
         case SpecChanged():
             return "spec_changed", f"the job was changed to {event.workers} workers and {event.rounds} rounds"
         case WorkerRegistered(kind="restart"):
@@ -268,6 +279,11 @@ class RunHistoryBuilder:
                 self._started_at = self._started_at or event.time
                 self._declared, self._evaluators = event.workers, event.evaluators or 0
                 self._measured_at[0] = 0.0
+            case ClockJumped() if self._started_at is not None:
+                self._started_at += timedelta(seconds=event.seconds)
+            case RunContinued():
+                self._started_at = self._started_at and self._started_at + timedelta(seconds=event.paused_s)
+                self._sites, self._missing_baselines = [], []  # they are about a model that is no longer the final one
             case SpecChanged():
                 self._declared = event.workers
             case WorkerRegistered(kind="restart"):

@@ -1,7 +1,7 @@
 """Run directories: file names, atomic writes, locks, and which directory a job may use.
 
-A directory has one writer at a time. Locks are released when their process exits, even after a crash. An unfinished run can only be
-resumed by the same job.
+A directory has one writer at a time. Locks are released when their process exits, even after a crash. A run can only be
+continued by the same job.
 """
 
 from __future__ import annotations
@@ -16,15 +16,18 @@ from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
+from fedcore.files.checksums import checksum_file, load_checked
 from fedcore.files.lock import lock_file
-from fedcore.files.sync import link_or_copy, write_atomically
-from fedcore.protocol.events import RunFinished, WorkerRegistered, format_time, parse_event
+from fedcore.files.sync import link_or_copy, sync_file, write_atomically
+from fedcore.protocol.events import RunContinued, RunFinished, WorkerRegistered, current_time, format_time, parse_event
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.strategy import NOTES
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
 from fedcore.spec.models import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.tensors.request import REQUEST, model_file
 from fedcore.tensors.weights_file import WeightsFile
+from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -33,7 +36,7 @@ if TYPE_CHECKING:
     from typing import Self, TextIO
 
     from fedcore.protocol.events import Event
-    from fedcore.spec import FederatedJob
+    from fedcore.spec import FederatedJob, Spec
 
 
 COORDINATOR_LOCK = ".lock"
@@ -124,37 +127,71 @@ def new_run_dir(base: Path, job_name: str, now: datetime) -> Path:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Yield the events of an events.jsonl, without incomplete lines. A missing file has no events."""
+    """Yield the events of an events.jsonl, without incomplete or damaged lines. A missing file has no events."""
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return
     with file:
         for line in file:
-            event = parse_event(line) if line.endswith(b"\n") else None
-            if event is not None:
+            if (event := read_event(line)) is not None:
                 yield event
 
 
-def is_finished(run_dir: Path) -> bool:
-    """Return whether a run has succeeded or failed for good. An interrupted run has not, nor one whose strategy can be corrected."""
-    if ends := [event for event in read_events(run_dir / EVENTS) if isinstance(event, RunFinished)]:
-        return ends[-1].reason != EndReason.STRATEGY_FAILED
+def read_event(line: bytes) -> Event | None:
+    """Return the event of a line, or None if the line is incomplete or damaged."""
     try:
-        summary = json.loads((run_dir / SUMMARY).read_text("utf-8"))
+        return parse_event(line) if line.endswith(b"\n") else None
+    except ValueError:
+        return None
+
+
+def read_end(run_dir: Path) -> RunFinished | None:
+    """Return how a run has succeeded or failed; None if it is new, running or interrupted."""
+    if ends := [event for event in read_events(run_dir / EVENTS) if isinstance(event, RunFinished)]:
+        return ends[-1]
+    try:  # the disk may have been too full for the last event, but not for the summary
+        end = RunFinished.model_validate_json((run_dir / SUMMARY).read_bytes())
     except (FileNotFoundError, ValueError):
-        return False
-    return summary.get("phase") in {Phase.SUCCEEDED, Phase.FAILED}
+        return None
+    return end if end.phase in {Phase.SUCCEEDED, Phase.FAILED} else None
 
 
-def reopen_run(run_dir: Path) -> None:
-    """Remove the end of a run that is not `is_finished`, so that it looks like an interrupted one. The caller holds its lock."""
-    with suppress(FileNotFoundError), (run_dir / EVENTS).open("rb+") as file:
+def count_continuations(run_dir: Path) -> int:
+    """Return the last request of the operator to continue the run that has been carried out, or 0."""
+    return max((event.continuations for event in read_events(run_dir / EVENTS) if isinstance(event, RunContinued)), default=0)
+
+
+def reopen_run(run_dir: Path, continuations: int = 0) -> None:
+    """Replace the end of a run by ``run_continued``, so that it looks like an interrupted one. The caller holds its lock.
+
+    A run without an end is left as it is, unless ``continuations`` is a new request; see `count_continuations`.
+    """
+    end, seen = read_end(run_dir), count_continuations(run_dir)
+    if end is None and continuations <= seen:
+        return
+    (run_dir / SUMMARY).unlink(missing_ok=True)
+    with open(os.open(run_dir / EVENTS, os.O_RDWR | os.O_CREAT, 0o666), "rb+") as file:  # noqa: PTH123 - no mode creates it and seeks
+        last, kept_bytes = None, 0
         for line in iter(file.readline, b""):
-            if b"run_finished" in line and isinstance(parse_event(line), RunFinished):
-                (run_dir / SUMMARY).unlink(missing_ok=True)
-                file.truncate(file.tell() - len(line))
-                return
+            event = read_event(line)
+            if isinstance(event, RunFinished) or not line.endswith(b"\n"):
+                break
+            last, kept_bytes = event or last, file.tell()
+        now = current_time()
+        continued = RunContinued(
+            time=now,
+            seq=0 if last is None else last.seq + 1,
+            resume=0 if last is None else last.resume,
+            reason="" if end is None else end.reason,
+            message="" if end is None else end.message,
+            paused_s=0.0 if last is None else (now - last.time).total_seconds(),
+            continuations=max(continuations, seen),
+        )
+        file.truncate(file.seek(kept_bytes))
+        file.write(continued.to_line())
+        file.flush()
+        sync_file(file.fileno())
 
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
@@ -163,11 +200,22 @@ def write_json(path: Path, value: Mapping[str, Any]) -> None:
 
 
 def publish_newest_version(run_dir: Path) -> None:
-    """Publish the latest global model as model.safetensors, in case the coordinator was killed before it could."""
+    """Publish the latest global model as model.safetensors, in case the coordinator was killed before it could, unless it is damaged."""
     numbers = sorted((path.stem for path in (run_dir / VERSIONS).glob("*.json")), reverse=True)
     newest = next((run_dir / VERSIONS / f"{n}.safetensors" for n in numbers if (run_dir / VERSIONS / f"{n}.safetensors").is_file()), None)
-    if newest is not None:
+    if newest is not None and not ((run_dir / MODEL).exists() and _is_damaged_copy(newest, run_dir / MODEL)):
         _publish(newest, run_dir / MODEL)
+
+
+def _is_damaged_copy(checkpoint: Path, model: Path) -> bool:
+    """Return whether a checkpoint is another file than the published model, and does not match its checksum."""
+    if checkpoint.samefile(model):
+        return False
+    try:
+        state, _ = load_checked(checkpoint.with_suffix(".json").read_bytes())
+    except ValueError:
+        return True
+    return state.get("schema", 0) > 1 and checksum_file(checkpoint) != state.get("base")
 
 
 def publish_best_version(run_dir: Path, summary: Mapping[str, Any]) -> None:
@@ -289,22 +337,50 @@ class RunMismatchError(Exception):
     """The directory contains a run that this job cannot resume."""
 
 
+_EARLY_STOPS: Mapping[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
+"""The fields of ``spec.evaluation`` that cause each early stop."""
+
+
 def check_same_run(job: FederatedJob, path: Path) -> None:
-    """Check that a run directory is new or has an unfinished run of this job.
+    """Check that a run directory is new, or has a run that this job can continue.
 
     Raises
     ------
     RunMismatchError
         The job cannot be run there.
     """
-    if is_finished(path):
-        raise RunMismatchError(f"{path} contains a run that has ended; choose another directory")
-    if (path / JOB).exists():
-        check_same_job(job, path)
+    end = read_end(path)
+    if end is None and not (path / JOB).exists():
+        return
+    before = check_same_job(job, path)
+    if end is not None and end.phase is Phase.SUCCEEDED and (problem := _find_obstacle(before.spec, job.spec, end, path)):
+        raise RunMismatchError(f"{path} contains a run that {problem}")
 
 
-def check_same_job(job: FederatedJob, path: Path) -> None:
-    """Check that the run in a directory belongs to this job.
+def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> str:
+    """Return why a run that has succeeded would not train any further, and what to do; an empty string if it would."""
+    other = "choose another directory"
+    if spec.privacy is not None:
+        return f"has used the privacy budget that was planned for it; {other}"
+    if _is_strategy_done(path):
+        return f"its strategy has completed; {other}"
+    stops = _EARLY_STOPS.get(end.reason)
+    if stops is None:
+        is_longer = spec.rounds > before.rounds
+        return "" if is_longer else f"has completed its {count(before.rounds, 'round')}; raise spec.rounds to continue it, or {other}"
+    is_changed = attrgetter(*stops)(spec.evaluation) != attrgetter(*stops)(before.evaluation)
+    return "" if is_changed else f"has stopped early ({end.reason}); change evaluation.{stops[0]} to continue it, or {other}"
+
+
+def _is_strategy_done(path: Path) -> bool:
+    try:
+        return json.loads(max((path / VERSIONS).glob("*.json")).read_bytes())[NOTES]["done"] is not None
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
+
+
+def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
+    """Check that the run in a directory belongs to this job, and return the job as of the run's last start.
 
     Raises
     ------
@@ -316,9 +392,7 @@ def check_same_job(job: FederatedJob, path: Path) -> None:
     except InvalidJobError as error:
         raise RunMismatchError(f"{path / JOB} is invalid, so this run cannot be resumed: {error}") from error
     if before.metadata.name != job.metadata.name:
-        raise RunMismatchError(
-            f'{path} contains an unfinished run of "{before.metadata.name}", not of "{job.metadata.name}"; choose another directory'
-        )
+        raise RunMismatchError(f'{path} contains a run of "{before.metadata.name}", not of "{job.metadata.name}"; choose another directory')
     changed = [f"spec.{part}" for part in DEFINING_PARTS if _defining(before, part) != _defining(job, part)]
     if job.spec.strategy is not None and job.spec.clients != before.spec.clients:
         changed.append("spec.workers.replicas (the strategy knows the number of clients)")
@@ -333,9 +407,9 @@ def check_same_job(job: FederatedJob, path: Path) -> None:
         changed.append(f"spec.rounds (can only be increased, from {before.spec.rounds})")
     if changed:
         raise RunMismatchError(
-            f"{path} contains an unfinished run of this job with a different {' and '.join(changed)};"
-            " undo the change, or choose another directory"
+            f"{path} contains a run of this job with a different {' and '.join(changed)}; undo the change, or choose another directory"
         )
+    return before
 
 
 def _defining(job: FederatedJob, part: str) -> object:

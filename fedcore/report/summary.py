@@ -7,11 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.protocol.events import (
+    ClockJumped,
     Event,
+    FileDamaged,
     FinishFailed,
     PrecisionLost,
+    RolledBack,
     RoundClosed,
     RoundOpened,
+    RunContinued,
     RunFinished,
     RunStarted,
     SpecChanged,
@@ -93,6 +97,9 @@ def summarize(
     """Workers that could not finish, with the reason."""
     imprecise: set[str] = set()
     transferred = _Transferred()
+    skipped_seconds = 0.0
+    rollbacks: list[dict[str, Any]] = []
+    damaged: dict[object, str] = {}
 
     def after_round(end: RoundOpened | RoundClosed) -> set[str]:
         counted = latest | {worker for resume, number, worker in late if (resume, number) == (end.resume, end.round)}
@@ -136,6 +143,19 @@ def summarize(
                 reached += [event] if event.reached_target else []
             case FinishFailed():
                 unfinished[event.worker] = event.reason
+            case ClockJumped():
+                skipped_seconds += event.seconds
+            case RunContinued():
+                skipped_seconds, unfinished = skipped_seconds + event.paused_s * (started is not None), {}
+            case FileDamaged():
+                damaged[event.version] = event.problem
+            case RolledBack():
+                kept = event.version or 0
+                rollbacks.append({"round": kept, "problem": event.problem})
+                with_quorum = {number: met for number, met in with_quorum.items() if number <= kept}
+                evaluations = {number: one for number, one in evaluations.items() if number <= kept}
+                opened, evaluated = None, evaluations[max(evaluations)] if evaluations else None
+                reached = [one for one in reached if one.version <= kept]
             case PrecisionLost():
                 imprecise.update(event.tensors)
             case RunFinished():
@@ -150,7 +170,7 @@ def summarize(
         end = end or End(Phase.INTERRUPTED, EndReason.INTERRUPTED, "the run has not ended; it can be resumed")
         end_fields = {"phase": str(end.phase), "reason": str(end.reason), "message": end.message, "exit_code": end.exit_code}
     until = finished or last
-    duration = (until.time - started.time).total_seconds() if started is not None and until is not None else 0.0
+    duration = (until.time - started.time).total_seconds() - skipped_seconds if started is not None and until is not None else 0.0
     final = evaluated is not None and evaluated.version == max(with_quorum, default=0)
     evaluators = 0 if started is None else started.evaluators or 0
     return {
@@ -171,6 +191,8 @@ def summarize(
         "workers_left_out": _left_out(trainers, contributors, 0 if size is None else size.workers - evaluators),
         "workers_unfinished": unfinished,
         **({"tensors_imprecise": sorted(imprecise)} if imprecise else {}),
+        **({"best_damaged": damaged[best]} if (best := evaluated and evaluated.best_version) in damaged else {}),
+        **({"rollbacks": rollbacks} if rollbacks else {}),
         "worker_restarts": sum(a - 1 for a in attempts.values()) if worker_restarts is None else worker_restarts,
         "coordinator_restarts": (0 if last is None else last.resume) if coordinator_restarts is None else coordinator_restarts,
         "bytes": {"sent": transferred.sent, "received": transferred.received},
@@ -290,6 +312,11 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         before, after = (count(samples, "sample") for samples in unconfirmed["samples"])
         result = f"{summary['main_metric']} is {unconfirmed['value']:.4g} in its final evaluation on {after}"
         sentences.append(f"the final model misses the target: {result}; it had reached the target on {before}")
+    sentences += [
+        f"the run went back to the model after {count(one['round'], 'round')}: {one['problem']}" for one in summary.get("rollbacks", ())
+    ]
+    if problem := summary.get("best_damaged"):
+        sentences.append(f"best.safetensors is missing, because {problem}")
     if imprecise := summary.get("tensors_imprecise"):
         advice = "raise transport.exactBytes, or use transport.upload: fixed64"
         sentences.append(f"secure aggregation lost precision in {first_names(imprecise, 5)}; {advice}")

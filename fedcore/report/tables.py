@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fedcore.protocol.events import (
     CheckpointWritten,
+    ClockJumped,
     Event,
     RoundClosed,
     RoundDeadlineMissed,
     RoundOpened,
+    RunContinued,
     RunFinished,
     SpecChanged,
     TaskSent,
@@ -110,6 +112,8 @@ class _Round:
     duration_s: float | None = None
     closed: RoundClosed | None = None
     next_opened_at: datetime | None = None
+    skipped_s: float = 0.0
+    """Seconds since the last opening in which the run had ended, or that the clock has skipped."""
     counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("late", "duplicate", "rejected", "lost", "deadlines_missed"), 0))
     bytes_sent: int | None = None
     bytes_received: int | None = None
@@ -118,7 +122,7 @@ class _Round:
 
     def reopen(self, event: RoundOpened) -> None:
         """Reset the updates, which are collected again, and keep the counts."""
-        self.resume, self.opened_at = event.resume, event.time
+        self.resume, self.opened_at, self.skipped_s, self.outcome, self.closed = event.resume, event.time, 0.0, None, None
         self.participants, self.required = event.participants, event.required
         self.accepted, self.round_trips, self.longest_train_s, self.epochs = 0, [], None, {}
 
@@ -134,7 +138,7 @@ class _Round:
         closed, checkpoint = self.closed, self.checkpoint
         overhead = None
         if self.next_opened_at is not None and self.longest_train_s is not None:
-            overhead = round((self.next_opened_at - self.opened_at).total_seconds() - self.longest_train_s, 6)
+            overhead = round((self.next_opened_at - self.opened_at).total_seconds() - self.skipped_s - self.longest_train_s, 6)
         trips = sorted(seconds for seconds, _ in self.round_trips)
         epochs = sorted(self.epochs.values())
         values = {
@@ -200,6 +204,10 @@ class Tables:
                     self._rounds[event.round].epochs[event.worker] = event.epochs
             case UpdateReceived():
                 return [self._receive_update(event)]
+            case ClockJumped():
+                self._current.skipped_s += event.seconds
+            case RunContinued():
+                self._current.skipped_s += event.paused_s
             case WorkerLost():
                 self._current.counts["lost"] += 1
             case RoundDeadlineMissed():

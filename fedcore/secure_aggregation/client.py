@@ -71,6 +71,7 @@ class SecureAggregationClient(Protection):
         self._seeds = welcome.seed, welcome.index
         self._trained_epochs = 0.0
         self._code = code
+        self._approved_rollback = options.approve_rollback if options.has_demands else None
         self._other_code: set[tuple[int, str]] = set()
         self._metrics: dict[str, tuple[float, int] | Statistic] = {}
         """Value and samples, or statistic, of the metrics for which the latest keys were generated."""
@@ -132,6 +133,7 @@ class SecureAggregationClient(Protection):
                 raise ProtocolViolationError(
                     Violation.OTHER_WORK, f"the order is not for {lowest:g} to {highest:g} epochs, as the job says"
                 )
+        self._follow_rollback(order)
         self._has_trained |= order.kind is TaskKind.TRAIN
         self._model_sha256 = "" if model is None else hashlib.sha256(model).hexdigest()
         if order.kind is not TaskKind.TRAIN or order.work is None:
@@ -143,6 +145,7 @@ class SecureAggregationClient(Protection):
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:
         """Keep the update, and offer new keys for it instead. The last evaluation counts as the round after the last."""
         assert order.base is not None
+        self._follow_rollback(order)
         number, update = order.round + (order.kind is TaskKind.EVALUATE), contribution.sealed
         assert update is None or isinstance(update, EncodedUpdate)
         context = SumContext(run=self._run, round=number, base=self._model_sha256, terms=self._terms)
@@ -155,6 +158,21 @@ class SecureAggregationClient(Protection):
         members = () if update is None else self._member.required_members(context)
         answer = SumAnswer(offer=offer.model_copy(update={"code": self._code}), members=members)
         return Contribution(contribution.report.model_copy(update={"sum": answer}))
+
+    def _follow_rollback(self, order: TaskOrder) -> None:
+        """Agree to repeat rounds after a rollback. A worker that distrusts the coordinator needs an approval for exactly this one."""
+        number, rollbacks = order.round + (order.kind is TaskKind.EVALUATE), order.rollbacks or 0
+        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE} or not self._member.needs_rollback(self._run, number, rollbacks):
+            return
+        name = f"{rollbacks}:{number}"
+        if self._approved_rollback not in {None, name}:
+            message = (
+                f"the coordinator has lost a checkpoint and asks to repeat the rounds from {number} on. A second sum of a round may reveal "
+                f"more than one; if the organizer confirms the loss, start this worker with --approve-rollback {name}"
+            )
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.ROLLBACK))
+        self._member.roll_back(self._run, number, rollbacks)
+        log_event("rolled_back", at="warning", round=number)
 
     def forget(self) -> None:
         """Drop the sealed update."""

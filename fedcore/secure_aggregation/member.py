@@ -47,6 +47,8 @@ class MemberState(Message):
     """The most recently signed list of included members."""
     signed_rounds: Mapping[str, int] = Field(default_factory=dict)
     """By run: the last round for which such a list was signed."""
+    rollbacks: Mapping[str, int] = Field(default_factory=dict)
+    """By run: the number of the last rollback for which that round was lowered."""
     draws: Mapping[str, tuple[int | None, int]] = Field(default_factory=dict)
     """By run: `Trust.draw`. If it changed after a restart, the same update could end up in the sums of two groups."""
 
@@ -150,6 +152,15 @@ class Member:
             raise ProtocolViolationError(
                 Violation.CLEAR_UPLOAD, f"the coordinator asks for the update of round {round_number} without secure aggregation"
             )
+
+    def needs_rollback(self, run: str, round_number: int, rollbacks: int) -> bool:
+        """Return whether this worker has signed a sum of this round or a later one, and the run has been rolled back since."""
+        return round_number <= self._state.signed_rounds.get(run, 0) and rollbacks > self._state.rollbacks.get(run, 0)
+
+    def roll_back(self, run: str, round_number: int, rollbacks: int) -> None:
+        """Allow one more sum for each round from this one on. A sum from a global model that is not new still needs the same members."""
+        state = self._state
+        self._keep(signed="", signed_rounds={**state.signed_rounds, run: round_number - 1}, rollbacks={**state.rollbacks, run: rollbacks})
 
     def required_members(self, context: SumContext) -> tuple[int, ...]:
         """Return the only members with whom this worker adds up its update, or an empty tuple if any large enough sum will do."""

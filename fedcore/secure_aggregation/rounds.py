@@ -21,7 +21,7 @@ from fedcore.engine.state import Stage
 from fedcore.engine.welcome import make_welcome
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.protocol.cohort import SUM_FORMAT, SumContext
-from fedcore.protocol.events import SumBlocked, UpdateReceived
+from fedcore.protocol.events import RolledBack, SumBlocked, UpdateReceived
 from fedcore.protocol.messages import SumStep, TaskKind, TaskOrder
 from fedcore.protocol.reasons import EndReason, Outcome, Result
 from fedcore.secure_aggregation.keys import is_weak
@@ -48,6 +48,7 @@ class HeldSum(BaseModel):
     outcome: Outcome
     updates: list[UpdateReceived]
     """Events of the updates in the sum, for the log of the coordinator that unmasks it."""
+    rollbacks: int = 0
 
 
 class SecureRounds(RoundProtocol):
@@ -58,13 +59,16 @@ class SecureRounds(RoundProtocol):
     state : SharedState
     held : HeldSum, optional
         The stored sum of the round that a restart has interrupted.
+    rollbacks : int
+        How often the run has gone back, see `TaskOrder.rollbacks`.
     """
 
     evaluates_once = True
     """Members join no second sum for a round, and two sums that differ by one worker would reveal its values."""
 
-    def __init__(self, state: SharedState, held: HeldSum | None = None) -> None:
+    def __init__(self, state: SharedState, held: HeldSum | None = None, rollbacks: int = 0) -> None:
         super().__init__(state)
+        self._rollbacks = rollbacks
         self.sum: SecureSum | None = None
         """The masked sum of the open round or of the final evaluation, once there is one."""
         self._held = held
@@ -140,6 +144,10 @@ class SecureRounds(RoundProtocol):
             usable += len(group.members(contributing | {worker.index for worker in new}, self._demands))
             sampled += new
         return sampled
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
+        """Tell the worker if it may have helped to unmask a sum of this round before."""
+        return order.model_copy(update={"rollbacks": self._rollbacks}) if self._rollbacks else order
 
     def check_open(self, current: Round) -> None:
         """Record why a round stays open although all workers that it has asked and can reach have answered."""
@@ -277,7 +285,10 @@ class SecureRounds(RoundProtocol):
             self._hold(current, masked)
         elif progress is SumProgress.CANNOT_BE_OPENED:
             lost = f"{len(masked.unable)} of {len(masked.members)} workers have lost their keys (--state-dir keeps them)"
-            state.stop(EndReason.QUORUM_UNREACHABLE, f"the masked sum of round {current.number} cannot be unmasked: {lost}")
+            problem = f"the masked sum of round {current.number} cannot be unmasked: {lost}"
+            if state.pending_end is None:  # if the run is continued, the round is repeated
+                state.record(RolledBack(version=state.version, problem=problem))
+            state.stop(EndReason.QUORUM_UNREACHABLE, problem)
         return Aggregate(self._outcome, masked) if progress is SumProgress.IS_OPEN else None
 
     def _collect_again(self, current: Round, masked: SecureSum, now: float) -> None:
@@ -303,7 +314,7 @@ class SecureRounds(RoundProtocol):
             self.state.record_update(worker, current.number, Result.ACCEPTED, arrived, size_bytes=event.size_bytes, report=event.report)
             for worker, event, arrived in (self._uploads[index] for index in masked.counted)
         ]
-        held = HeldSum(round=current, sum=masked, outcome=self._outcome, updates=list(filter(None, updates)))
+        held = HeldSum(round=current, sum=masked, outcome=self._outcome, updates=list(filter(None, updates)), rollbacks=self._rollbacks)
         self.state.emit(msg.HoldSum(held.model_dump(mode="json")))
 
     def on_stored(self) -> None:

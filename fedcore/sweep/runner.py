@@ -14,8 +14,8 @@ from fedcore.files.lock import lock_file
 from fedcore.local.ports import METRICS_PORT, RPC_PORT, reserve
 from fedcore.local.resume import save_command
 from fedcore.local.runner import Plan, run_job
-from fedcore.protocol.reasons import Phase
-from fedcore.report.run_directory import EVENTS, JOB, RunDirectoryError, is_finished, open_run_directory, write_json
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.report.run_directory import EVENTS, JOB, RunDirectoryError, open_run_directory, read_end, write_json
 from fedcore.spec.loading import InvalidJobError, load_job
 from fedcore.sweep.errors import SweepError
 from fedcore.sweep.inputs import read_inputs
@@ -78,8 +78,9 @@ class Sweep:
         return self.path / RUNS / trial.name
 
     def unfinished(self) -> list[Trial]:
-        """Return the trials that have neither succeeded nor failed."""
-        return [trial for trial in self.trials if not is_finished(self.run_dir(trial))]
+        """Return the trials that have not ended, or whose strategy has failed and may have been corrected."""
+        ends = ((trial, read_end(self.run_dir(trial))) for trial in self.trials)
+        return [trial for trial, end in ends if end is None or end.reason == EndReason.STRATEGY_FAILED]
 
     def run(
         self, trial: Trial, launcher: Launcher, show: Callable[[Plan], AbstractContextManager[View]], arguments: Sequence[str]

@@ -187,7 +187,7 @@ def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
 
     changed = "def step_of(context):\n    return 2.0\n\n"
     _, err = script(changed + 'fedcore.run(steps, workers=2, rounds=1000, run_dir="run")').communicate(timeout=LIMIT_SECONDS)
-    assert "RunError: run contains an unfinished run whose task had different code" in err
+    assert "RunError: run contains a run whose task had different code" in err
     assert "2.0" not in (tmp_path / "run/notebook_task.py").read_text()
 
     out, err = script('print(fedcore.run(steps, workers=2, rounds=1000, run_dir="run", wait=False).run_dir.name)').communicate(

@@ -121,7 +121,7 @@ def test_job_file_that_is_not_there_is_refused(refused, tmp_path):
 @pytest.mark.parametrize(
     ("other", "said"),
     [
-        pytest.param(("{name: demo}", "{name: other}"), 'an unfinished run of "demo", not of "other"', id="another job"),
+        pytest.param(("{name: demo}", "{name: other}"), 'a run of "demo", not of "other"', id="another job"),
         pytest.param(("rounds: 2", "rounds: 2\n  seed: 7"), "a different spec.seed", id="another seed"),
         pytest.param(("nobody:", "somebody:"), "a different spec.task", id="another task"),
         pytest.param(("rounds: 2", "rounds: 1"), "spec.rounds (can only be increased, from 2)", id="fewer rounds"),
@@ -336,7 +336,7 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
     assert not list((coordinator.run_dir / "spool").iterdir())
     results = [event["result"] for event in coordinator.events("update")]
     assert sorted(results) == ["accepted"] * 3 + ["duplicate"] * 2 + ["stale"] * 2
-    assert "contains a run that has ended" in refused(job(rounds=3).replace("demo", "other"))
+    assert "has completed its 3 rounds" in refused(job(rounds=3))
 
 
 # -- stop and go on ---------------------------------------------------------------------------------------------------------------------

@@ -94,9 +94,6 @@ def test_a_log_that_takes_nothing_more(runs):
     assert "File too large" in done.summary["message"]
     assert json.loads(done.stdout) == done.summary
     assert all(done.events)
-    refused = runs.run()
-    assert refused.exit_code == 2
-    assert "contains a run that has ended" in refused.stderr
 
 
 def test_a_disk_that_is_full_from_the_start(runs, disk):

@@ -85,14 +85,14 @@ def test_an_unfinished_one_goes_on_with_higher_attempts(tmp_path, opened):
 def test_a_finished_one_is_refused(tmp_path, opened):
     opened()
     write_events(tmp_path, event_line("run_started"), event_line("run_finished"))
-    with pytest.raises(RunDirectoryError, match="has ended; choose another directory"):
+    with pytest.raises(RunDirectoryError, match=r"has completed its 3 rounds; raise spec\.rounds to continue it"):
         opened()
 
 
 @pytest.mark.parametrize(
     ("override", "said"),
     [
-        (("metadata.name", "other"), 'an unfinished run of "steps", not of "other"'),
+        (("metadata.name", "other"), 'a run of "steps", not of "other"'),
         (("spec.seed", "7"), "a different spec.seed"),
         (("spec.task.entrypoint", "steps:other"), "a different spec.task"),
         (("spec.rounds", "2"), r"spec.rounds \(can only be increased, from 3\)"),

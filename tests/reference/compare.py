@@ -45,6 +45,10 @@ def run(scenario):
 
 def check(scenario):
     job, (record, start_file) = model.Job(scenario.spec), run(scenario)
+    continued = max((event["seq"] for event in record.events if event["event"] == "run_continued"), default=0)
+    record.events = [
+        event for event in record.events if event["seq"] > continued or not ("final" in event or event["event"] == "site_evaluated")
+    ]
     end = record.events[-1]
     assert end["event"] == "run_finished", "the job does not end"
     retrained = scenario.faults or "diverges" in job.parameters["traits"] or "outlier" in job.parameters["traits"]

@@ -36,17 +36,21 @@ from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.errors import BodyRefusedError
+from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.main import Coordinator
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
+from fedcore.engine.messages import EndJob
+from fedcore.engine.state import FINAL_STAGES
 from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
 from fedcore.protocol.checksum import sum64
 from fedcore.protocol.messages import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
+from fedcore.protocol.reasons import EndReason
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
-from fedcore.report.run_directory import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
+from fedcore.report.run_directory import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY, check_same_run, read_end, read_event
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.strategy.server import answer
 from fedcore.transport.errors import HttpStatusError, TransientError
@@ -55,11 +59,12 @@ from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
 from tests.reference import task
-from tests.reference.jobs import nest, site_key
+from tests.reference.jobs import STOP_EARLY, nest, site_key
 
 _LONGEST_JOB_SECONDS = 1000
 """Virtual time. It includes one round timeout, after which a worker that was rejected twice is asked again."""
 _URL = "http://127.0.0.1:1"
+_INJECTED = "an injected failure"
 _owner = ContextVar("owner", default=None)
 
 _train_simulated = SimulatedClients.train
@@ -392,7 +397,8 @@ class Cluster:
         self._requests = 0
         self._token_key = ""
         options = {"job": folder / "job.json", "run_dir": folder / "run", "host": "127.0.0.1"}
-        options["job"].write_text(json.dumps({"name": "random", "spec": nest(scenario.spec)}))
+        self._relays = {index: Server() for index in scenario.relays}
+        self._attempts = defaultdict(lambda: itertools.count(1))
         if "workers.sites" in scenario.spec:
             create_key(folder / "token.key")
             options["token_key"], self._token_key = folder / "token.key", read_key(folder / "token.key")
@@ -405,9 +411,24 @@ class Cluster:
         return usual + self._scenario.faults.slow.get((client, round_number), 0.0)
 
     async def run(self):
+        """Run the job to its end, and continue it if the faults have ended it."""
+        spec, run_dir = self._scenario.spec, self._options.run_dir
+        faults = self._scenario.faults
+        at_first = STOP_EARLY if faults.stops_early else {"rounds": faults.first_rounds} if faults.first_rounds else {}
+        while True:
+            self._options.job.write_text(json.dumps({"name": "random", "spec": nest(spec | at_first)}))
+            check_same_run(read_job_input(self._options.job).job, run_dir)
+            await self._run_once()
+            end = read_end(run_dir)
+            if end is not None and at_first and end.reason == ("NoImprovement" if faults.stops_early else "Completed"):
+                at_first = {}
+            elif end is None or end.message != _INJECTED:
+                return
+
+    async def _run_once(self):
         coordinator, workers = asyncio.create_task(self._coordinate()), []
         for index in range(self._scenario.spec["workers.replicas"]):
-            relay = Server() if index in self._scenario.relays else None
+            relay = self._relays.get(index)
             workers.append(self._supervise(partial(self._worker_options, index), self.coordinator, relay))
             for device in range(self._scenario.relays.get(index, 0)):
                 self.coordinator.record.relays[index] = relay.record
@@ -444,8 +465,8 @@ class Cluster:
             await asyncio.sleep(1)
 
     async def _supervise(self, make_options, upstream, relay=None):
-        for attempt in range(1, 10):
-            options = make_options(attempt)
+        for _ in range(9):
+            options = make_options(next(self._attempts[make_options.args]))
             process = WorkerProcess(self, options, upstream, relay)
             await process.run()
             if not process.killed or asyncio.current_task().cancelling():
@@ -460,6 +481,7 @@ class Cluster:
             create_secret(key, site_key(index).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
             options |= {"site": f"site-{index}", "site_key": key, "coordinator_key": public_text(coordinator_key(self._token_key))}
             options |= {"attempt": 1, "colluding": 0}  # it demands no more than the job does
+            options |= {"approve_rollback": self._scenario.faults.approved_rollback}
         elif self._token_key:
             options["token_file"] = self._folder / f"worker-{index}.token"
             options["token_file"].write_text(make_token(self._token_key, index, attempt))
@@ -482,6 +504,8 @@ class Cluster:
             raise TransientError("connection refused")
         if number in faults.coordinator_crashes:  # at once, or before, during or after a checkpoint that this request may cause
             asyncio.get_running_loop().call_later((0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set)
+        if number in faults.failures and server is self.coordinator and server.api._runtime.engine.stage not in FINAL_STAGES:
+            server.api._runtime.handle(EndJob(EndReason.DEADLINE_EXCEEDED, _INJECTED))
         if number in faults.worker_crashes and number % 2:
             raise Killed
         try:
@@ -527,7 +551,7 @@ def run_job(scenario, folder: Path) -> Record:
         loop.run_until_complete(cluster.run())
     record = cluster.coordinator.record
     record.ledger = read_ledger(run_dir / LEDGER) if (run_dir / LEDGER).exists() else []
-    record.events = [json.loads(line) for line in (run_dir / EVENTS).read_bytes().splitlines()]
+    record.events = [json.loads(line) for line in (run_dir / EVENTS).read_bytes().splitlines(keepends=True) if read_event(line)]
     if (run_dir / SUMMARY).exists():
         record.summary = json.loads((run_dir / SUMMARY).read_bytes())
     if (run_dir / MODEL).exists():

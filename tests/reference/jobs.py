@@ -133,6 +133,7 @@ _CHANCES = {
 _TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "diverges": 0.3}
 _PARAMETERS = {"learningRate": "0.3", "momentum": "0.5", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"}
 _STOPS_ON_TEST_SET = [("workers.evaluators", 1), ("evaluation.metric", "test_loss"), ("evaluation.patience", 1)]
+STOP_EARLY = {"evaluation.patience": 1, "evaluation.minDelta": 1e9}
 SETTINGS = [(path, value) for path, values in OPTIONS.items() for value in values]
 PAIRS = [(one, other) for one, other in combinations(SETTINGS, 2) if one[0] != other[0]]
 random.Random(0).shuffle(PAIRS)
@@ -148,6 +149,14 @@ class Faults:
     coordinator_crashes: set[int] = field(default_factory=set)
     slow: dict[tuple[int, int], float] = field(default_factory=dict)
     """Additional seconds of training, by client and round."""
+    failures: set[int] = field(default_factory=set)
+    """The job fails, and is continued."""
+    first_rounds: int = 0
+    """The job succeeds with this many rounds, and is continued with all of them."""
+    stops_early: bool = False
+    """The job stops after two evaluations, and is continued without ``evaluation.patience``."""
+    approved_rollback: str = ""
+    """What the sites approve after a checkpoint was damaged."""
 
     def __bool__(self):
         return any(vars(self).values())
@@ -270,7 +279,15 @@ def draw(seed):
     if generator.random() < (0.5 if "quorum.lateRounds" in spec else 0.05):  # a client that is always slow
         index = generator.randrange(job.clients)
         faults.slow |= {(index, number): 2.2 for number in range(1, job.rounds + 1)}
+    if generator.random() < 0.15:
+        faults.failures = {generator.randrange(spec["workers.replicas"] * job.rounds * (8 if job.secure else 2))}
+    if not (job.private or job.client_private or spec.keys() & {"evaluation.target", "evaluation.patience"}):
+        if generator.random() < 0.2:
+            faults.first_rounds = generator.randrange(job.rounds)
+        elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:  # sites would have to approve it
+            faults.stops_early = is_accepted(draw_options(seed) | STOP_EARLY)
     if job.max_share and ("workers.sites" in spec or spec["quorum.percent"] < 100 or job.per_round < job.clients) and not job.simulated:
         # The cap follows from the workers that are registered when a round opens, which a crash would leave to chance.
-        faults.worker_crashes = faults.coordinator_crashes = set()
+        faults.worker_crashes = faults.coordinator_crashes = faults.failures = set()
+        faults.first_rounds, faults.stops_early = 0, False
     return Scenario(seed, spec | {"task.parameters": parameters}, faults, relays)

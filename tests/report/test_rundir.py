@@ -111,16 +111,16 @@ def test_new_run_dir_is_named_by_time_and_job_and_never_shared(tmp_path):
     ("phase", "finished"),
     [("Succeeded", True), ("Failed", True), ("Interrupted", False)],
 )
-def test_is_finished_by_its_summary(tmp_path, phase, finished):
-    rundir.write_json(tmp_path / rundir.SUMMARY, {"phase": phase})
-    assert rundir.is_finished(tmp_path) is finished
+def test_the_end_is_read_from_its_summary(tmp_path, phase, finished):
+    rundir.write_json(tmp_path / rundir.SUMMARY, {"phase": phase, "reason": "any"})
+    assert (rundir.read_end(tmp_path) is not None) is finished
 
 
-def test_is_finished_by_its_events(tmp_path, two_rounds):
+def test_the_end_is_read_from_its_events(tmp_path, two_rounds):
     write_events(tmp_path / rundir.EVENTS, two_rounds[:-1])
-    assert not rundir.is_finished(tmp_path)
+    assert rundir.read_end(tmp_path) is None
     write_events(tmp_path / rundir.EVENTS, two_rounds)
-    assert rundir.is_finished(tmp_path)
+    assert rundir.read_end(tmp_path) == two_rounds[-1]
 
 
 def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):

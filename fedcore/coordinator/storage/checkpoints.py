@@ -3,8 +3,9 @@
 An aggregation algorithm with state, such as a server optimizer, has a third file, ``000007.optimizer``.
 
 All files of a version are written under temporary names and synced, then renamed, the JSON file last. So a JSON file always belongs to a
-complete version; what a crash leaves behind is removed at the next start. If there are versions but none is readable, or a newer FedCore
-wrote one, nothing is removed and the coordinator does not start.
+complete version; what a crash leaves behind is removed at the next start. Each file has a checksum, and damaged versions are moved to
+``versions/damaged/``. If there are versions but none is readable, or a newer FedCore wrote one, nothing is changed and the coordinator does
+not start.
 
 A version that the state lists as ``retained``, such as the best one, gets a second link in ``versions/retained/``, which outlives it.
 
@@ -23,15 +24,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import xxhash
 
 from fedcore.coordinator.errors import StartupError
+from fedcore.files.checksums import dump_checked, load_checked
 from fedcore.files.sync import link_or_copy, sync_data, sync_directory, sync_file
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.run_directory import RETAINED
 from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
+from fedcore.version import __version__
 
 if TYPE_CHECKING:
     import io
@@ -45,8 +48,10 @@ if TYPE_CHECKING:
 WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"
 """Writes a version with the first function and, if the algorithm keeps one, its state with the second; returns the version's tensors."""
 
-_SCHEMA = 2
-_DIGESTS: Mapping[int, Any] = {1: "sha256", 2: xxhash.xxh3_128}
+_SCHEMA = 3
+"""Since schema 3, the JSON file has a checksum of its own."""
+_DAMAGED = "damaged"
+_DIGESTS: Mapping[int, Any] = {1: "sha256", 2: xxhash.xxh3_128, 3: xxhash.xxh3_128}
 """Checksum of the files, by the schema of the JSON file. SHA-256 took half as long as computing the mean."""
 _SYNC_BYTES = 32 * 2**20
 """Bytes to write between two syncs of a file that is being written."""
@@ -73,6 +78,13 @@ class StoredVersion:
         return self.path.with_suffix(".optimizer")
 
 
+class Damage(NamedTuple):
+    """A version that cannot be read."""
+
+    version: int
+    problem: str
+
+
 class CheckpointStore:
     """The checkpoint directory. Only one thread may write; files of existing versions never change and can be read at any time.
 
@@ -91,6 +103,11 @@ class CheckpointStore:
         self._spare = folder / "spare.tmp"
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
+        self._checksums: dict[str, str] = {}
+        """By version: those of the newest checkpoint's weights, and of the ones that it retains."""
+        self._newest = -1
+        self.damage: list[Damage] = []
+        """What `newest` has found."""
         self.waited_s = 0.0
         """Seconds spent waiting for the disk since the start."""
         folder.mkdir(parents=True, exist_ok=True)
@@ -115,7 +132,9 @@ class CheckpointStore:
         return self.path(version).with_suffix(".step")
 
     def newest(self) -> StoredVersion | None:
-        """Return the latest intact checkpoint, and remove newer ones and temporary files; None if no version was ever completed.
+        """Return the latest intact checkpoint, and remove incomplete ones; None if no version was ever completed.
+
+        Damaged files are listed in `damage`. Report that, and call `set_aside` before `create`.
 
         Raises
         ------
@@ -125,21 +144,46 @@ class CheckpointStore:
         numbers = sorted((int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()), reverse=True)
         for number in numbers:
             _check_schema(self.path(number).with_suffix(".json"))
-        problems = []
         for number in numbers:
             stored = self._load(number)
             if isinstance(stored, StoredVersion):
-                self._clean_up(number)
-                self._retained = set(stored.state.get("retained", ()))
+                self._newest, self._retained = number, set(stored.state.get("retained", ()))
+                self._checksums = dict(stored.state.get("retained_bases", {}))
+                self._check_retained()
+                if stored.state["schema"] > 1:
+                    self._checksums[str(number)] = stored.base
+                self._clean_up(numbers[0])
                 return stored
-            problems.append(stored)
-        if problems:
+            self.damage.append(Damage(number, stored))
+        if self.damage:
             raise StartupError(
-                f"no checkpoint is readable; the newest: {problems[0]}. Nothing was deleted. "
+                f"no checkpoint is readable; the newest: {self.damage[0].problem}. Nothing was deleted. "
                 "Restore the files from a backup, or use another run directory to start from round 1"
             )
         self._clean_up(-1)
         return None
+
+    def _check_retained(self) -> None:
+        for number, checksum in self._checksums.items():
+            try:
+                _load_file(self._retained_path(int(number)), _SCHEMA, checksum)
+            except FileNotFoundError as error:
+                self.damage.append(Damage(int(number), f"{error.filename} is missing"))
+            except ValueError as error:
+                self.damage.append(Damage(int(number), str(error)))
+
+    def set_aside(self) -> None:
+        """Move the files of damaged versions to a folder of their own, where they can be examined."""
+        for number, _ in self.damage:
+            (self._folder / _DAMAGED).mkdir(exist_ok=True)
+            self._checksums.pop(str(number), None)
+            paths = sorted(self._folder.glob(f"{number:06d}.*"), key=lambda path: path.suffix)  # the JSON file first
+            for path in (*paths, *([] if number > self._newest else [self._retained_path(number)])):
+                with suppress(FileNotFoundError):
+                    path.replace(self._folder / _DAMAGED / path.name)
+                    path.unlink()  # renaming does nothing if both are links to the same file
+        self.damage = []
+        self._clean_up(self._newest)
 
     def create(
         self, version: int, write_body: WriteBody, state: Mapping[str, Any], sync_also: Sequence[Callable[[], None]] = ()
@@ -198,13 +242,15 @@ class CheckpointStore:
                 raise
             for file in written:
                 file.finish()
+            checksums = {number: checksum for number, checksum in self._checksums.items() if int(number) in retained}
             full = {**state, "schema": _SCHEMA, "base": weights.digest.hexdigest(), "size_bytes": weights.size_bytes}
+            full |= {"fedcore": __version__, "retained_bases": checksums}
             optimizer = None
             for file in written[1:]:
                 full["optimizer"] = file.digest.hexdigest()
                 # Unlike that of an optimizer, the state of a strategy may have NaN.
                 optimizer = _check(file.descriptor, "the aggregation algorithm wrote an invalid state", any_values=NOTES in state)
-            _write_all(state_file.fileno(), memoryview(json.dumps(full, allow_nan=False).encode()))
+            _write_all(state_file.fileno(), memoryview(dump_checked(full)))
             self._sync(*(partial(sync_file, fd) for fd in (*(file.descriptor for file in written), state_file.fileno())), *sync_also)
         part.rename(path)
         if optimizer is not None:
@@ -214,7 +260,7 @@ class CheckpointStore:
         self._prune(version)
         if retained != self._retained:  # a crash may damage this checkpoint, so those of the previous one are kept too
             self._remove_retained(lambda number: number not in retained | self._retained)
-        self._retained = retained
+        self._retained, self._checksums = retained, checksums | {str(version): full["base"]}
         return StoredVersion(version, path, full["base"], weights.size_bytes, checked, full, optimizer)
 
     def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any], version: int = 0) -> StoredVersion:
@@ -238,14 +284,19 @@ class CheckpointStore:
         path = self.path(number)
         state_path = path.with_suffix(".json")
         try:
-            state = json.loads(state_path.read_text(encoding="utf-8"))
+            state, has_checksum = load_checked(state_path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            return f"{state_path} is damaged"
+        try:
+            if not has_checksum and state["schema"] >= _SCHEMA:
+                return f"{state_path} is damaged"
             if (size_bytes := path.stat().st_size) != state["size_bytes"]:
                 return f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
             checked = _load_file(path, state["schema"], state["base"])
             optimizer = _load_file(path.with_suffix(".optimizer"), state["schema"], state["optimizer"]) if "optimizer" in state else None
         except FileNotFoundError as error:
             return f"{error.filename} is missing"
-        except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError):
+        except (KeyError, TypeError):
             return f"{state_path} is damaged"
         except ValueError as error:
             return str(error)
@@ -350,12 +401,14 @@ def wait_all(futures: Iterable[Future[Any]]) -> None:
 def _check_schema(state_path: Path) -> None:
     """Raise StartupError if a newer FedCore wrote this JSON file."""
     try:
-        schema = json.loads(state_path.read_text(encoding="utf-8"))["schema"]
+        state = json.loads(state_path.read_text(encoding="utf-8"))
+        schema = state["schema"]
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return  # damaged: an earlier version may still be readable
     if isinstance(schema, int) and schema > _SCHEMA:
         raise StartupError(
-            f"{state_path} was written by a newer FedCore (checkpoint schema {schema}; this one reads up to {_SCHEMA}). "
+            f"{state_path} was written by a newer FedCore ({state.get('fedcore', 'unknown version')}, checkpoint schema {schema}); "
+            f"this one ({__version__}) reads up to schema {_SCHEMA}. "
             "Nothing was deleted. Upgrade FedCore to resume the run, or use another run directory to start from round 1"
         )
 

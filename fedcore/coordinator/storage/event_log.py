@@ -5,16 +5,20 @@ from __future__ import annotations
 import os
 import select
 from contextlib import suppress
+from itertools import pairwise
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from fedcore.files.sync import sync_file
 from fedcore.process.log import log_event
 from fedcore.protocol.events import (
     CheckpointWritten,
+    ClockJumped,
     QuorumLost,
     QuorumRegained,
     RoundClosed,
     RoundOpened,
+    RunContinued,
     RunStarted,
     SpecChanged,
     TaskSent,
@@ -38,6 +42,7 @@ if TYPE_CHECKING:
 
 _NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
 """Events that come once per worker and round, or repeat another one: they are written to the file, but not to stderr."""
+_MIN_JUMP_SECONDS = 10.0
 
 
 class EventLog:
@@ -66,6 +71,7 @@ class EventLog:
         self._seq = before[-1].seq + 1 if before else 0
         self._mirror = mirror
         self._unmirrored = b""
+        self._clock_offset: float | None = None
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
         self._file = path.open("ab", buffering=0)
@@ -83,9 +89,9 @@ class EventLog:
         OSError
             The run directory cannot be written.
         """
-        event = event.model_copy(
-            update={"time": time or current_time(), "seq": self._seq, "resume": self.resume if resume is None else resume}
-        )
+        if time is None:
+            time = self._read_clock()
+        event = event.model_copy(update={"time": time, "seq": self._seq, "resume": self.resume if resume is None else resume})
         line = event.to_line()
         self._write(line)
         self._seq += 1
@@ -104,6 +110,15 @@ class EventLog:
         if not isinstance(event, _NOT_LOGGED) and not (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED):
             log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
         return event
+
+    def _read_clock(self) -> datetime:
+        """Return the time of the next event. If the clock has jumped since the last one, log that first."""
+        now = current_time()
+        offset = now.timestamp() - monotonic()
+        if self._clock_offset is not None and abs(jump := offset - self._clock_offset) > _MIN_JUMP_SECONDS:
+            self.append(ClockJumped(seconds=round(jump, 3)), time=now, more=True)
+        self._clock_offset = offset
+        return now
 
     def sync(self) -> None:
         """Sync the log to disk; called from the thread that writes a version."""
@@ -164,21 +179,21 @@ _MIN_LOST_SECONDS = 0.001
 
 
 def active_seconds(past: Sequence[Event]) -> float:
-    """Return how long previous coordinators ran the job, without the time between them."""
-    if not past:
-        return 0.0
-    total, first = 0.0, past[0]
-    for before, event in zip(past, [*past[1:], None], strict=True):
-        if event is None or event.resume != before.resume:
-            total += max((before.time - first.time).total_seconds(), 0.0)
-            first = event or before
-    return total
+    """Return how long previous coordinators ran the job since it was started or continued, without the time between them."""
+    total = 0.0
+    for before, event in pairwise(past):
+        if isinstance(event, RunContinued):
+            total = 0.0
+        elif event.resume == before.resume:
+            total += (event.time - before.time).total_seconds() - (event.seconds if isinstance(event, ClockJumped) else 0.0)
+    return max(total, 0.0)
 
 
 def lost_seconds(past: Sequence[Event]) -> float:
     """Return how long the quorum had been lost when the last coordinator stopped; 0 if it was met."""
-    last = next((index for index in reversed(range(len(past))) if isinstance(past[index], (QuorumLost, QuorumRegained))), None)
-    if last is None or isinstance(past[last], QuorumRegained):
+    changes = (index for index in reversed(range(len(past))) if isinstance(past[index], (QuorumLost, QuorumRegained, RunContinued)))
+    last = next(changes, None)
+    if last is None or not isinstance(past[last], QuorumLost):
         return 0.0
     return max(active_seconds(past[last:]), _MIN_LOST_SECONDS)
 

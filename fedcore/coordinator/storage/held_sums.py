@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from fedcore.files.sync import sync_file
+import xxhash
+
+from fedcore.files.checksums import checksum_file, dump_checked, load_checked
+from fedcore.files.sync import sync_directory, sync_file, write_atomically
 from fedcore.protocol.cohort import SUM_FORMAT
-from fedcore.report.run_directory import write_json
 from fedcore.secure_aggregation.rounds import HeldSum
 
 if TYPE_CHECKING:
@@ -35,18 +37,32 @@ class HeldSums:
     def write(self, pieces: Iterable[memoryview], state: Mapping[str, Any]) -> None:
         """Replace the stored sum. The state is written last, which makes the sum valid."""
         self._state.unlink(missing_ok=True)
+        digest = xxhash.xxh3_128()
         with self.words.open("wb") as file:
-            file.writelines(pieces)
+            for piece in pieces:
+                digest.update(piece)
+                file.write(piece)
             file.flush()
             sync_file(file.fileno())
-        write_json(self._state, state)
+        write_atomically(self._state, dump_checked({**state, "words": digest.hexdigest()}))
+        sync_directory(self._state.parent)
 
-    def read(self, round_number: int) -> HeldSum | None:
-        """Return the state of the sum of this round, if there is one that members of this format can unmask."""
-        try:
-            state = self._state.read_bytes()
-        except FileNotFoundError:
+    def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
+        """Return the state of the sum of this round, if there is one since the last rollback that members of this format can unmask.
+
+        Raises
+        ------
+        ValueError
+            A file is damaged.
+        """
+        if not self._state.exists():
             return None
-        fields = json.loads(state)
-        is_current = (fields.get("format"), fields["round"]["number"]) == (SUM_FORMAT, round_number)
-        return HeldSum.model_validate_json(state) if is_current else None
+        try:
+            fields, _ = load_checked(self._state.read_bytes())
+            if (fields.get("format"), fields["round"]["number"], fields.get("rollbacks", 0)) != (SUM_FORMAT, round_number, rollbacks):
+                return None
+            if fields.get("words") in {None, checksum_file(self.words)}:
+                return HeldSum.model_validate_json(json.dumps(fields))
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
+            pass
+        raise ValueError(f"the masked sum in {self._state.parent} is damaged")

@@ -39,7 +39,7 @@ def filled(versions, bodies):
 
 def names(folder):
     """The files that count; beside them one may lie that the next version is written over."""
-    return sorted(path.name for path in folder.iterdir() if path.name != SPARE)
+    return sorted(path.name for path in folder.iterdir() if path.name not in {SPARE, "damaged"})
 
 
 def test_nothing_is_stored_at_first(versions):
@@ -55,7 +55,7 @@ def test_created_version_is_found_again_with_its_state(versions, folder, bodies)
     assert found.base == xxhash.xxh3_128_hexdigest(data)
     assert found.size_bytes == len(data)
     assert found.checked == bodies.checked(data)
-    assert found.state == {"version": 7, "names": {"0": "a"}, "schema": 2, "base": found.base, "size_bytes": len(data)}
+    assert found.state.items() >= {"version": 7, "names": {"0": "a"}, "base": found.base, "size_bytes": len(data)}.items()
     assert names(folder) == ["000007.json", "000007.safetensors"]
 
 
@@ -79,7 +79,7 @@ def test_invalid_state_of_the_algorithm_leaves_the_versions_before_intact(filled
 
 def test_a_version_of_an_earlier_release_is_found_by_its_sha256(filled, folder):
     path = folder / "000002.json"
-    state = json.loads(path.read_text())
+    state = {"version": 2, "size_bytes": json.loads(path.read_text())["size_bytes"]}
     weights = path.with_suffix(".safetensors").read_bytes()
     path.write_text(json.dumps({**state, "schema": 1, "base": hashlib.sha256(weights).hexdigest()}))
     found = CheckpointStore(folder, keep=3).newest()
@@ -147,10 +147,21 @@ def other_checksum(path):
 )
 def test_version_before_is_taken_when_the_newest_is_torn(filled, folder, bodies, suffix, damage):
     damage(folder / f"000002{suffix}")
-    found = CheckpointStore(folder, keep=3).newest()
+    versions = CheckpointStore(folder, keep=3)
+    found = versions.newest()
     assert found.version == 1
     assert found.path.read_bytes() == bodies.weights(1)
+    assert [one.version for one in versions.damage] == [2] * (folder / "000002.json").exists()
+    versions.set_aside()
     assert names(folder) == ["000000.json", "000000.safetensors", "000001.json", "000001.safetensors"]
+
+
+def test_any_changed_character_of_the_state_is_noticed(filled, folder):
+    path = folder / "000002.json"
+    content = path.read_bytes()
+    for position in range(len(content)):
+        path.write_bytes(content[:position] + bytes([content[position] ^ 1]) + content[position + 1 :])
+        assert CheckpointStore(folder, keep=3).newest().version == 1, content[position - 10 : position + 1]
 
 
 def test_weights_that_match_their_checksum_but_are_none_are_passed_over(filled, folder):

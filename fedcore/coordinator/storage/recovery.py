@@ -1,0 +1,64 @@
+"""Compare the stored files of a run with its event log, to find out what a restarted coordinator can use and what is lost."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedcore.protocol.events import CheckpointWritten, FileDamaged, RolledBack, RunContinued, VersionEvaluated
+from fedcore.protocol.reasons import EndReason
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
+    from fedcore.coordinator.storage.held_sums import HeldSums
+    from fedcore.protocol.events import Event
+    from fedcore.secure_aggregation.rounds import HeldSum
+
+
+class Recovery(NamedTuple):
+    """What a coordinator starts with, besides its checkpoint."""
+
+    events: list[Event]
+    """Reports of damage, which have yet to be logged."""
+    rollbacks: int
+    """How often the run has been rolled back, including now."""
+    evaluations: list[VersionEvaluated]
+    """Those of the checkpoint's global model."""
+    held: HeldSum | None
+    """The masked sum of the next round."""
+
+
+def recover(past: Sequence[Event], damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
+    """Return the state after a restart, given the event log, the damaged checkpoints, and the newest intact one."""
+    version = None if resumed is None else resumed.version
+    logged, rollbacks, evaluations, stopped_early = None, 0, [], False
+    for event in past:
+        if isinstance(event, CheckpointWritten):
+            logged, stopped_early = event.version, False
+        elif isinstance(event, RunContinued):
+            stopped_early |= event.reason in {EndReason.TARGET_REACHED, EndReason.NO_IMPROVEMENT}
+        elif isinstance(event, VersionEvaluated) and event.version == version:
+            evaluations.append(event)
+        elif isinstance(event, RolledBack):
+            logged, rollbacks, stopped_early = event.version, rollbacks + 1, False
+            evaluations = [one for one in evaluations if not _is_newer(one.version, event.version)]
+    lost = [one.problem for one in damage if _is_newer(one.version, version)]
+    if not lost and logged is not None and _is_newer(logged, version):
+        lost.append(f"the checkpoint of version {logged} is missing")
+    held = None
+    if not lost and version is not None and sums is not None:
+        try:
+            held = sums.read(version + 1, rollbacks)
+        except ValueError as error:
+            lost.append(str(error))
+        if held is not None and stopped_early:  # the workers were told that it had not counted, and have discarded their state
+            held, lost = None, [f"the sum of round {version + 1} was discarded when the run stopped early"]
+    events: list[Event] = [FileDamaged(version=one.version, problem=one.problem) for one in damage if not _is_newer(one.version, version)]
+    if lost:
+        events.append(RolledBack(version=version, problem="; ".join(lost)))
+    return Recovery(events, rollbacks + bool(lost), evaluations, held)
+
+
+def _is_newer(version: int, other: int | None) -> bool:
+    return other is None or version > other

@@ -1,0 +1,146 @@
+"""Whole jobs that are continued after their end, some of them from damaged files."""
+
+import json
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+from fedcore.coordinator.aggregator import Aggregator
+from fedcore.coordinator.storage import event_log
+from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
+from fedcore.report.run_directory import EVENTS, RunMismatchError, read_events, reopen_run
+from fedcore.report.summary import describe_caveats, summarize
+from tests.reference.compare import assert_same_tensors
+from tests.reference.harness import run_job
+from tests.reference.jobs import Faults, Scenario, expand
+
+SECURE = {"security.secureAggregation.mode": "required"}
+
+
+def run(folder, options, faults=None):
+    folder.mkdir(exist_ok=True)
+    spec = expand({"aggregation.algorithm": "fedavgm", "workload.policy": "fixed", **options})
+    return run_job(Scenario(0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults(), {}), folder)
+
+
+def flip(path, position=-3):
+    content = bytearray(path.read_bytes())
+    content[position] ^= 1
+    path.unlink()  # the final model is a link to its checkpoint
+    path.write_bytes(content)
+
+
+def assert_same_result(continued, whole):
+    assert continued.summary["phase"] == "Succeeded", continued.summary["message"]
+    assert_same_tensors(continued.model, whole.model, "the model")
+    for index, (_, state) in whole.finished.items():
+        assert_same_tensors(continued.finished[index][1], state, "the client state")
+    for key in ("rounds_completed", "metrics", "best"):
+        assert continued.summary.get(key) == whole.summary.get(key)
+
+
+@pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
+@pytest.mark.parametrize("stop", [{"evaluation.target": 1e9}, {"evaluation.patience": 1, "evaluation.minDelta": 1e9}], ids=str)
+def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path, options, stop):
+    options = options | {"evaluation.metric": "loss"}
+    assert run(tmp_path / "parts", options | stop).summary["rounds_completed"] < 3
+    with pytest.raises(RunMismatchError, match="has stopped early"):
+        run(tmp_path / "parts", options | stop | {"rounds": 5})
+    assert_same_result(run(tmp_path / "parts", options), run(tmp_path / "whole", options))
+
+
+def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
+    options = {"privacy.unit": "client", "privacy.epsilon": 8, "aggregation.algorithm": "fedavg", "rounds": 1}
+    assert run(tmp_path, options).summary["phase"] == "Succeeded"
+    with pytest.raises(RunMismatchError, match="privacy budget"):
+        run(tmp_path, options | {"rounds": 2})
+
+
+@pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
+@pytest.mark.parametrize("name", ["000002.json", "000002.optimizer", "missing"])
+def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, options, name):
+    run(tmp_path / "parts", options | {"rounds": 2})
+    versions = tmp_path / "parts/run/versions"
+    if name == "missing":
+        (versions / "000002.json").unlink()
+    else:
+        flip(versions / name)
+    continued = run(tmp_path / "parts", options)
+    assert_same_result(continued, run(tmp_path / "whole", options))
+    [caveat] = [one for one in describe_caveats(continued.summary) if "went back to the model after 1 round" in one]
+    assert name in caveat
+    assert name == "missing" or (versions / "damaged" / name).exists()
+
+
+def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
+    options = {"workers.sites": True}
+    run(tmp_path, options | {"rounds": 2})
+    flip(tmp_path / "run/versions/000002.safetensors")
+    refused = run(tmp_path, options)
+    assert max(event["version"] for event in refused.events if event["event"] == "checkpoint_written") == 2
+    assert "its site has to approve that rounds are repeated" in json.dumps(refused.events)
+    assert run(tmp_path, options, Faults(approved_rollback="1:1")).events[-1].get("phase") != "Succeeded"
+    assert run(tmp_path, options, Faults(approved_rollback="1:2")).summary["rounds_completed"] == 3
+
+
+def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
+    def fail(*_):
+        raise OSError("the disk is full")
+
+    with patch.object(Aggregator, "_store", fail):
+        assert run(tmp_path / "parts", SECURE).summary["reason"] == "CheckpointFailed"
+    flip(tmp_path / "parts/run/masked-sum/words")
+    continued = run(tmp_path / "parts", SECURE)
+    assert "masked sum" in continued.summary["rollbacks"][0]["problem"]
+    assert_same_result(continued, run(tmp_path / "whole", SECURE))
+
+
+def test_a_damaged_best_model_is_not_published(tmp_path):
+    options = {"evaluation.metric": "loss", "evaluation.mode": "min", "coordinator.checkpoint.keep": 2}
+    best = run(tmp_path, options | {"rounds": 4}).summary["best"]["round"]
+    flip(tmp_path / f"run/versions/retained/{best:06d}.safetensors")
+    continued = run(tmp_path, options | {"rounds": 5})
+    assert (continued.summary["best"]["round"], continued.best) == (best, None)
+    assert any("best.safetensors is missing" in one for one in describe_caveats(continued.summary))
+
+
+def test_client_state_is_not_reset_silently_if_the_run_goes_back_too_far(tmp_path):
+    run(tmp_path, {})
+    for number in (2, 3):
+        flip(tmp_path / f"run/versions/{number:06d}.json")
+    continued = run(tmp_path, {"rounds": 4})
+    assert continued.events[-1].get("phase") != "Succeeded"
+    assert "the oldest client state is that of round 2" in json.dumps(continued.events)
+
+
+def test_torn_lines_in_the_event_log_are_passed_over(tmp_path):
+    run(tmp_path / "parts", {"rounds": 2})
+    path = tmp_path / "parts/run" / EVENTS
+    lines = path.read_bytes().splitlines(keepends=True)
+    path.write_bytes(b"".join([*lines[:2], b'{"event": "round_opened"}\n', lines[2][:30], bytes(99), b"\xff\n", *lines[2:], lines[2][:30]]))
+    assert_same_result(run(tmp_path / "parts", {}), run(tmp_path / "whole", {}))
+
+
+@pytest.mark.parametrize("jump", [86_400, -86_400])
+def test_a_clock_jump_is_not_running_time(tmp_path, monkeypatch, jump):
+    clocks = {"wall": current_time(), "monotonic": 0.0}
+    monkeypatch.setattr(event_log, "current_time", lambda: clocks["wall"])
+    monkeypatch.setattr(event_log, "monotonic", lambda: clocks["monotonic"])
+    log, lost = event_log.EventLog(tmp_path), QuorumLost(round=1, live=0, required=1)
+    for event, skipped in [
+        (RunStarted(rounds=1, workers=1, required=1), 0),
+        (lost, jump),
+        (QuorumRegained(round=1, lost_s=1), 0),
+        (lost, 0),
+    ]:
+        log.append(event)
+        clocks = {"wall": clocks["wall"] + timedelta(seconds=60 + skipped), "monotonic": clocks["monotonic"] + 60}
+    log.close()
+    past = list(read_events(tmp_path / EVENTS))
+    assert event_log.active_seconds(past) == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+    assert event_log.lost_seconds(past[:3]) == 60
+
+    reopen_run(tmp_path, continuations=1)
+    past = list(read_events(tmp_path / EVENTS))
+    assert (event_log.active_seconds(past), event_log.lost_seconds(past)) == (0, 0)
