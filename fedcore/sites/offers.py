@@ -135,7 +135,7 @@ class Offer(_Message):
     """None if the hub is too old to compare code."""
     phase: str = ""
     restarts: int = 0
-    """How often the run has been resumed, if the hub is its coordinator."""
+    """How often the run has been resumed or, on a cluster, continued after its end."""
     contested: int = 0
     """Number of times that another process with the site's key was rejected because the slot was already taken."""
 

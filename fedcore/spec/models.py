@@ -1022,7 +1022,7 @@ class Spec(Model):
     suspend: bool = False
     """Stop the job and delete its pods; keep its state so that it can be resumed."""
     resume_count: int | None = Field(None, ge=0, le=100_000)
-    """Increase it to continue a job that has failed, from its latest checkpoint (Kubernetes only). ``kubectl fedjob resume`` does so."""
+    """Increase it to continue a job that has failed or stopped early (Kubernetes only). ``kubectl fedjob resume`` does so."""
     startup_deadline_seconds: int = Field(1800, ge=0, le=_WEEK, json_schema_extra=_DEPENDS)
     """Time limit until enough workers for a quorum are ready. 0 means no limit. If unset, 1800, or no limit in a job with sites."""
     active_deadline_seconds: int | None = Field(None, ge=1, le=_YEAR)

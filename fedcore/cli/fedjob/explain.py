@@ -234,8 +234,14 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         kept = f"in {snapshot.url}" if snapshot.url else snapshot.claim and f"on the claim {snapshot.claim}"
         if kept:
             yield (f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n {snapshot.namespace} --model`",)
-        if kept and not snapshot.private and end.reason == EndReason.COMPLETED:
-            yield (f"To train further, increase its rounds: `kubectl fedjob resume {snapshot.name} -n {snapshot.namespace} --rounds N`",)
+        resume = f"`kubectl fedjob resume {snapshot.name} -n {snapshot.namespace}"
+        further = {
+            EndReason.COMPLETED: f"increase its rounds: {resume} --rounds N`",
+            EndReason.TARGET_REACHED: f"change evaluation.target, and run {resume}`",
+            EndReason.NO_IMPROVEMENT: f"change evaluation.patience, and run {resume}`",
+        }
+        if kept and not snapshot.private:
+            yield from ((f"To train further, {how}",) for reason, how in further.items() if reason == end.reason)
     else:
         explanation = ENDS.get(end.reason, _UNKNOWN)
         yield reasoned(f"Job {snapshot.name} failed {ago}{_reached(snapshot)}", explanation, end.reason, end.message), explanation.do

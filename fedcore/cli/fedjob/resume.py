@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.cli.fedjob.errors import USAGE, CommandError
 from fedcore.cli.fedjob.watcher import JobSource
+from fedcore.protocol.reasons import EndReason
 
 if TYPE_CHECKING:
     from fedcore.cli.fedjob.api_client import Http
@@ -31,9 +32,9 @@ def spec_changes(snapshot: Snapshot, rounds: int | None) -> dict[str, Any]:
     if rounds is not None and rounds < snapshot.rounds:
         raise CommandError(f"--rounds is the total and can only be increased; job {name} has {snapshot.rounds}", USAGE)
     changes: dict[str, Any] = {} if rounds in {None, snapshot.rounds} else {"rounds": rounds}
-    if end is not None and end.type == "Complete" and not changes:
+    if end is not None and end.reason == EndReason.COMPLETED and not changes:
         raise CommandError(f"job {name} has succeeded; to train further, pass --rounds with more than {snapshot.rounds}", USAGE)
-    if end is not None and end.type == "Failed":
+    if end is not None and end.reason != EndReason.COMPLETED:
         changes["resumeCount"] = max(snapshot.resume_count, snapshot.status.observed_resume_count or 0) + 1
     if snapshot.suspend:
         changes["suspend"] = False

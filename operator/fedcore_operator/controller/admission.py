@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from fedcore.protocol.reasons import EndReason
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore.text import first_names
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_true, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, set_condition
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
@@ -159,7 +160,7 @@ def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
     """Return the status of a job that has ended, after a change of its spec. Tools that apply jobs wait for ``observedGeneration``."""
     if status.observed_generation == job.generation:
         return status
-    field = "rounds" if is_true(status, ConditionType.COMPLETE) else "resumeCount"
+    field = "rounds" if end_reason(status) == EndReason.COMPLETED else "resumeCount"
     reason, message = (
         Reason.FINISHED,
         (

@@ -1,4 +1,4 @@
-"""Whether a job that has ended runs again: after success if ``rounds`` is raised, and after a failure if ``resumeCount`` is.
+"""Whether an ended job runs again: after success if ``rounds`` is raised, and after a failure or an early stop if ``resumeCount`` is.
 
 `fedcore_operator.controller.suspend.reopen` then gives it new pods, and the coordinator continues the run in its storage.
 """
@@ -46,6 +46,7 @@ def obstacle(job: Job) -> str:
         return ""
     if job.spec.privacy is not None:
         return "its privacy budget was planned for the rounds that it has run; more training needs a new job with a new budget"
-    if not _has_more_rounds(job):
-        return f"it has succeeded ({end_reason(job.status)}); increase spec.rounds to train further"
+    # After an early stop, only the coordinator knows whether the rule for stopping has changed.
+    if end_reason(job.status) == EndReason.COMPLETED and not _has_more_rounds(job):
+        return "it has completed its rounds; increase spec.rounds to train further"
     return ""

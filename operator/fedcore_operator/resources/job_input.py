@@ -24,7 +24,8 @@ _OPERATOR_FIELDS: dict[str, Any] = {
     "resume_count": True,
 }
 """Useless to the coordinator, and some are large."""
-
+_ADDED_FIELDS = (("evaluation", "baselines"), ("workers", "evaluators"), ("workers", "code"))
+"""Left out while they have their defaults: a job keeps its coordinator's image over an upgrade, and that refuses unknown fields."""
 
 _SHOWN_EXITS = 50
 """Maximum number of workers whose last exit is passed to the coordinator, to keep the annotation small. The most recent are kept."""
@@ -50,6 +51,10 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
         "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS),
         "gone": ",".join(map(str, sorted(given_up))),
     }
+    for part, field in _ADDED_FIELDS:
+        model = getattr(job.spec, part)
+        if getattr(model, field) == type(model).model_fields[field].default:
+            del data["spec"][part][field]
     if (weights := shipped_weights(job)) is not None:
         data["spec"]["task"]["initialWeights"] = weights
     exits = sorted(

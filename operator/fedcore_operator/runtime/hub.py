@@ -216,6 +216,7 @@ class Hub:
                         coordinator_key=job.status.coordinator.public_key,
                         code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
                         phase=job.status.phase,
+                        restarts=0 if job.status.continuation is None else job.status.continuation.count,
                     )
 
     async def _note(self, home: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:

@@ -15,6 +15,7 @@ COMPLETE = ("Complete", "True", "Completed", "")
     [
         (job(FAILED), None, {"resumeCount": 1}),
         (job(FAILED, observedResumeCount=4), 99, {"resumeCount": 5, "rounds": 99}),
+        (job(("Complete", "True", "TargetReached", "")), None, {"resumeCount": 1}),
         (job(COMPLETE), 99, {"rounds": 99}),
         (job(VALID, spec={"suspend": True}), None, {"suspend": False}),
     ],

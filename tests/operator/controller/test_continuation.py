@@ -91,8 +91,10 @@ def test_rounds_that_came_too_late_for_the_coordinator_are_trained():
     assert end(cluster, rounds=5).status.phase == "Succeeded", "but only once, if the coordinator does not take them"
 
 
-def test_a_job_that_stopped_early_stays_ended():
-    assert change(end(started(), "TargetReached", rounds=2), cleanPodPolicy="All").phase == "Succeeded"
+def test_a_job_that_stopped_early_continues_only_on_request():
+    cluster = end(started(), "TargetReached", rounds=2)
+    assert change(cluster, evaluation={"metric": "accuracy", "target": 1.0}).phase == "Succeeded"
+    assert change(cluster, resumeCount=1).continuation.count == 1
 
 
 @pytest.mark.parametrize(

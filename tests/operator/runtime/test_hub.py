@@ -119,9 +119,11 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
             job("study", "sepsis", "bank", "hospital"), job("study", "stroke", "hospital"), job("study", "other", "bank"), ended,
             job("study", "paused", "hospital", suspend=True), job("elsewhere", "sepsis", "hospital"),
         ]  # fmt: skip
+        cluster.objects["FederatedJob"][1]["status"]["continuation"] = {"count": 2, "rounds": 2, "firstAttempt": 3}
         cluster.objects["FederatedSite"] = [site("study", "hospital", hospital), site("elsewhere", "hospital", stranger)]
         async with serving(cluster) as jobs:
             offers = await jobs("hospital", hospital, {"study-stroke": "not approved"})
+            assert [one.restarts for one in offers] == [0, 2], "so that a site takes part again in a job that continues"
             assert [(one.path, one.indexes, one.coordinator_key) for one in offers] == [
                 ("/jobs/study/sepsis", (1,), COORDINATOR),
                 ("/jobs/study/stroke", (0,), COORDINATOR),

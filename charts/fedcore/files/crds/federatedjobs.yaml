@@ -786,7 +786,7 @@ spec:
                 type: boolean
                 default: false
               resumeCount:
-                description: Increase it to continue a job that has failed, from its latest checkpoint (Kubernetes only). ``kubectl fedjob resume`` does so.
+                description: Increase it to continue a job that has failed or stopped early (Kubernetes only). ``kubectl fedjob resume`` does so.
                 type: integer
                 minimum: 0
                 maximum: 100000
