@@ -19,6 +19,7 @@ from bench.memory import measure_memory, measure_soak
 from bench.optimizers import measure_optimizers
 from bench.page import measure_page
 from bench.report import measure_report
+from bench.resume import measure_resume
 from bench.round import measure_round
 from bench.scale import measure_scale
 from bench.scrape import measure_scrape
@@ -75,6 +76,11 @@ def parser() -> argparse.ArgumentParser:
     wire = benches.add_parser("wire", help="transferred bytes, relative to the size of the parameters")
     _size(wire, workers=2, mb=10.0)
     wire.add_argument("--tls", action="store_true")
+
+    resume = benches.add_parser("resume", help="uploaded bytes over a link that keeps breaking, relative to the size of the updates")
+    resume.add_argument("--mb", type=float, default=300.0, help="size of the model in MB (300)")
+    resume.add_argument("--break-mb", type=float, default=20.0, help="MB between two breaks; 0 for none (20)")
+    resume.add_argument("--nginx", action="store_true", help="put nginx with its default limit of 1 MB behind the link")
 
     against = benches.add_parser("against", help="a round, compared with another checkout of FedCore")
     against.add_argument("checkout", type=Path, help="folder of the other checkout")
@@ -230,6 +236,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.simulate import measure_simulate  # needs PyTorch
 
             return measure_simulate(given.clients, given.per_round, rounds=given.rounds, repeats=given.repeats)
+        case "resume":
+            return measure_resume(given.mb, given.break_mb, nginx=given.nginx)
         case "wire":
             return measure_wire(given.workers, given.mb, tls=given.tls)
         case "worker-memory":

@@ -19,12 +19,13 @@ from fedcore.auth.tokens import read_token
 from fedcore.codecs.codec import PLAIN
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
-from fedcore.coordinator.storage.spool import IncomingUpload, Upload
+from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.engine import messages as msg
 from fedcore.process.log import log_event, log_repeated
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
+    DIGEST_HEADER,
     INLINE_LIMIT_BYTES,
     MAX_SAMPLES,
     REPORT_HEADER,
@@ -59,6 +60,7 @@ _MAX_INITIAL_BYTES = 64 * 2**30
 _STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Result.REJECTED: 422}
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
+_DIGEST = re.compile("[0-9a-f]{32}")
 _BUSY_SECONDS = 2
 _NEXT_TASK_SECONDS = 0.1
 """Maximum delay of the response to an upload. In longer rounds, one extra call does not matter."""
@@ -199,7 +201,7 @@ class Api:
                 raise RpcFaultError(fault.code, f"{fault.message} ({versions})") from None
             raise
         self._runtime.uploads.keep(self.authenticate)
-        return welcome
+        return welcome | {"resumable_uploads": True}
 
     async def _ask(self, make_input: Callable[[int], msg.Input], waiting: Waiting) -> dict[str, Any]:
         reply = await self._runtime.call(make_input, waiting)
@@ -251,20 +253,43 @@ class Api:
             return UploadRefusal(400, UploadReply(result=FaultCode(fault.code).name.lower(), reason=f"{REPORT_HEADER}: {fault.message}"))
         if headers.sum64 and not _SUM64.fullmatch(headers.sum64):
             return UploadRefusal(400, UploadReply(result="bad_request", reason=f"{SUM64_HEADER}: expected 16 hex digits"))
+        if headers.digest and not _DIGEST.fullmatch(headers.digest):
+            return UploadRefusal(400, UploadReply(result="bad_request", reason=f"{DIGEST_HEADER}: expected 32 lowercase hex digits"))
         answer = await runtime.call(lambda ticket: msg.OfferUpload(session, ticket, round_number, base, length))
         if isinstance(answer, msg.Fault):
             return UploadRefusal(401, UploadReply(result=answer.code.name.lower(), reason=answer.message))
         assert isinstance(answer, msg.UploadAnswer)
         if answer.result != Result.ACCEPTED:
             return UploadRefusal(409, UploadReply(result=answer.result, reason=answer.reason))
-        spec = runtime.engine.spec
+        identity = UploadIdentity(self.authenticate(session), round_number, headers.digest, base, length, headers.compression)
+        incoming = self._resume_upload(identity, headers.offset) or self._create_upload(session, identity, headers.sum64.lower())
+        if isinstance(incoming, IncomingUpload):
+            incoming.session, incoming.report, incoming.offset = session, report, incoming.received
+            runtime.partial_uploads.start(incoming)
+            runtime.uploads_in_flight += 1
+        return incoming
+
+    def _resume_upload(self, identity: UploadIdentity, offset: int) -> IncomingUpload | UploadRefusal | None:
+        """Return the upload that a request continues, or None if it begins a new one."""
+        partials = self._runtime.partial_uploads
+        paused = partials.find(identity.worker, identity.round, identity.digest)
+        if paused is not None and paused.identity != identity:  # the same bytes mean something else now
+            partials.drop(identity.worker)
+            paused = None
+        expected = 0 if paused is None else paused.received
+        if offset == expected:
+            return paused
+        reply = UploadReply(result="wrong_offset", reason=f"this upload continues at byte {expected}, not {offset}")
+        return UploadRefusal(409, reply, offset=expected)
+
+    def _create_upload(self, session: str, identity: UploadIdentity, sum64: str) -> IncomingUpload | UploadRefusal:
+        runtime, spec = self._runtime, self._runtime.engine.spec
+        round_number, length, compression = identity.round, identity.size_bytes, identity.compression
+        runtime.partial_uploads.drop(identity.worker)
         version = None if round_number == 0 else runtime.aggregator.base_of(round_number)
-        codec = None if version is None and headers.compression else runtime.aggregator.codec_of(headers.compression)
+        codec = None if version is None and compression else runtime.aggregator.codec_of(compression)
         if codec is None:
-            text = (
-                f"{COMPRESSION_HEADER}: {headers.compression[:20]} is not valid for this job, whose transport.upload is "
-                f"{spec.transport.upload}"
-            )
+            text = f"{COMPRESSION_HEADER}: {compression[:20]} is not valid for this job, whose transport.upload is {spec.transport.upload}"
             return UploadRefusal(400, UploadReply(result="bad_request", reason=text))
         if version is None:
             codec, limit, source = PLAIN, _MAX_INITIAL_BYTES, "the coordinator"
@@ -274,37 +299,52 @@ class Api:
             too_long = Rejected(Rejection.LENGTH, f"{length} bytes; {source} allows {limit}")
             return self._reject(session, round_number, too_long, 0, status=413)
         try:
-            file = runtime.spool.take(length if not headers.compression or version is None else version.layout.file_bytes)
+            file = runtime.spool.take(length if not compression or version is None else version.layout.file_bytes)
         except OSError as error:
             return _spool_full(error)
-        runtime.uploads_in_flight += 1
         return IncomingUpload(
             session,
             round_number,
             file,
             version,
             length,
-            report,
-            headers.sum64.lower(),
-            spec.aggregation.max_norm,
+            sum64=sum64,
+            max_norm=spec.aggregation.max_norm,
             any_length=runtime.aggregator.any_length,
             codec=codec,
+            identity=identity if identity.digest else None,
         )
+
+    def upload_offset(self, session: str, round_number: int, digest: str) -> int:
+        """Return how many bytes of this upload have been kept."""
+        self.heard(session)
+        paused = self._runtime.partial_uploads.find(self.authenticate(session), round_number, digest)
+        return 0 if paused is None else paused.received
+
+    def pause_upload(self, incoming: IncomingUpload) -> None:
+        """Keep a resumable upload whose request has ended before its last byte."""
+        self._runtime.partial_uploads.pause(incoming)
+        self._end_request(incoming)
+
+    def _end_request(self, incoming: IncomingUpload) -> None:
+        self._runtime.partial_uploads.forget(incoming)
+        self._runtime.uploads_in_flight -= 1
+        self._runtime.bytes_received += incoming.received - incoming.offset
 
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Respond to an update whose body is complete. If its report came with it, the engine decides on it now."""
         runtime = self._runtime
-        if incoming.sum64 and sum64 and sum64 != incoming.sum64:
+        announced, found = (incoming.sum64, sum64) if incoming.identity is None else (incoming.identity.digest, incoming.digest)
+        if announced and found and found != announced:
             self.discard_upload(incoming)
             self.refused("damaged")
-            return 503, UploadReply(result="busy", reason=f"the body has the checksum {sum64}, not {incoming.sum64}; send it again")
+            return 503, UploadReply(result="busy", reason=f"the body has the checksum {found}, not {announced}; send it again")
         checked = incoming.finish()
         if isinstance(checked, Rejected):
             refusal = self.discard_upload(incoming)
             assert refusal is not None
             return refusal.status, refusal.reply
-        runtime.uploads_in_flight -= 1
-        runtime.bytes_received += incoming.size_bytes
+        self._end_request(incoming)
         upload = Upload(
             secrets.token_urlsafe(12), incoming.session, incoming.round, incoming.file, checked, incoming.size_bytes, runtime.now()
         )
@@ -327,8 +367,7 @@ class Api:
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an incomplete or refused update, and return the response if it was refused."""
         problem = incoming.problem
-        self._runtime.uploads_in_flight -= 1
-        self._runtime.bytes_received += incoming.received
+        self._end_request(incoming)
         self._runtime.spool.give_back(incoming.file, discard_bytes=isinstance(problem, OSError))
         if isinstance(problem, OSError):
             return _spool_full(problem)

@@ -7,6 +7,7 @@ Everything here runs in the event loop's thread. Transfers and aggregation have 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from contextlib import nullcontext
 from dataclasses import replace
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
-from fedcore.coordinator.storage.spool import PendingUploads, SpoolFile
+from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
 from fedcore.privacy.errors import AccountingError
 from fedcore.process.log import log_failure
@@ -102,6 +103,7 @@ class Runtime:
         self.versions = versions
         self.spool = spool
         self.uploads = PendingUploads(spool)
+        self.partial_uploads = PartialUploads(spool)
         self.aggregator = aggregator(engine.spec, versions, self._release, held, begin_mean)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         self._tickets = 0
@@ -159,6 +161,7 @@ class Runtime:
             self._timer.cancel()
         self.aggregator.shut()
         self.versions.close()
+        self.partial_uploads.drop_older(math.inf)
         self.spool.close()
         self.event_log.close()
 
@@ -223,6 +226,7 @@ class Runtime:
             case msg.WriteVersion(version, checkpoint, opening):
                 self._background(self._write(self.aggregator.close(version, self._with_run(checkpoint), self.event_log.sync, opening)))
             case msg.JobEnd():
+                self.partial_uploads.drop_older(math.inf)
                 self._write_result(effect)
             case msg.Shutdown():
                 self._finish()
@@ -285,7 +289,9 @@ class Runtime:
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
-        self.uploads.drop_older(stored.version + 1 - self.engine.spec.quorum.late_rounds)
+        oldest_round = stored.version + 1 - self.engine.spec.quorum.late_rounds
+        self.uploads.drop_older(oldest_round)
+        self.partial_uploads.drop_older(max(oldest_round, 1))  # initial weights are never late
         if self.engine.end is None:
             for compared in written.compared:
                 self._record(UpdateCompared(round=stored.version, **compared._asdict()))

@@ -32,6 +32,12 @@ SUM64_HEADER = "Fedcore-Sum64"
 """Header of an upload with the checksum of its body (`fedcore.protocol.checksum`); the coordinator refuses a body whose
 checksum differs.
 """
+DIGEST_HEADER = "Fedcore-Digest"
+"""Header of an upload with the XXH3-128 of its body, in hex. It replaces `SUM64_HEADER`, and makes the upload resumable."""
+OFFSET_HEADER = "Upload-Offset"
+"""As in tus 1.0: where a part begins, or in a response how many bytes have arrived."""
+LENGTH_HEADER = "Upload-Length"
+"""As in tus 1.0: the length of the whole body."""
 _MAX_HEADER_BYTES = 8000
 """Maximum length of a header value. nginx and Apache allow 8 KiB including the name."""
 MAX_WAIT_SECONDS = 60.0
@@ -68,9 +74,9 @@ STEP_SUFFIX = "/step"
 """Suffix of a model's path that selects its delta from the previous version."""
 
 
-def uploads_path(round_number: int) -> str:
-    """Return the path to which the weights of a round's update are uploaded."""
-    return f"/v1/uploads/{round_number}"
+def uploads_path(round_number: int, digest: str = "") -> str:
+    """Return the path to which the weights of a round's update are uploaded, or with their digest the path for resuming the upload."""
+    return f"/v1/uploads/{round_number}{digest and f'/{digest}'}"
 
 
 class FaultCode(IntEnum):
@@ -243,7 +249,7 @@ class ClientSums(Message):
     """With client-level privacy: the worker sends the sum of the deltas instead, each clipped to this L2 norm (docs/protocol.md)."""
 
 
-_UNSIGNED = frozenset({"session", "index", "heartbeat_seconds", "inline_limit_bytes", "planned_epochs"})
+_UNSIGNED = frozenset({"session", "index", "heartbeat_seconds", "inline_limit_bytes", "resumable_uploads", "planned_epochs"})
 
 
 class Welcome(Message):
@@ -256,6 +262,8 @@ class Welcome(Message):
     seed: int
     heartbeat_seconds: float = Field(ge=0.1, le=3600)
     inline_limit_bytes: int = INLINE_LIMIT_BYTES
+    resumable_uploads: bool | None = None
+    """True if the coordinator can resume an upload, and takes it in parts; see `DIGEST_HEADER`."""
     parameters: dict[str, str]
     any_length: bool = False
     """Whether the first axis of an update's tensors may have a different length than in the global model."""
@@ -291,7 +299,7 @@ class Welcome(Message):
     @property
     def terms(self) -> dict[str, Any]:
         """The members that define the job. A worker refuses a later welcome in which one of them differs."""
-        changeable: dict[str, Any] = dict.fromkeys(("session", "heartbeat_seconds", "inline_limit_bytes", "planned_epochs"), True)
+        changeable: dict[str, Any] = dict.fromkeys(_UNSIGNED - {"index"}, True)
         if self.masking is None:  # a plain job can be scaled, and begins a new run if its coordinator has no checkpoints
             changeable |= {"replicas": True, "run_id": True}
         return self.model_dump(exclude={**changeable, "privacy": {"rounds"}})

@@ -1,9 +1,10 @@
 """Exceptions of the transport.
 
 Exception
-├── CaFileError      ``--ca-file`` cannot be used
-├── TransientError   a request failed; a retry may succeed
-└── HttpStatusError  a request was refused; a retry would be refused too
+├── CaFileError         ``--ca-file`` cannot be used
+├── TransientError      a request failed; a retry may succeed
+├── HttpStatusError     a request was refused; a retry would be refused too
+└── UploadBlockedError  a proxy lets an upload pass neither whole nor in parts
 """
 
 from __future__ import annotations
@@ -24,10 +25,16 @@ class TransientError(Exception):
         Whether the coordinator itself responded, rather than a proxy.
     retry_after_seconds : float
         How long the coordinator asks to wait before the next attempt.
+
+    Attributes
+    ----------
+    sent_bytes : int
+        For an upload: how much of the request's body was sent. Not all of it may have arrived.
     """
 
     def __init__(self, message: str, *, answered: bool = False, retry_after_seconds: float = 0.0) -> None:
         super().__init__(message)
+        self.sent_bytes = 0
         self.answered = answered
         self.retry_after_seconds = retry_after_seconds
 
@@ -41,9 +48,19 @@ class HttpStatusError(Exception):
         The status, and the response's message.
     foreign : bool
         Whether a proxy responded instead of the coordinator.
+
+    Attributes
+    ----------
+    sent_bytes : int
+        As for `TransientError`.
     """
 
     def __init__(self, status: int, message: str, *, foreign: bool = False) -> None:
         super().__init__(f"HTTP {status}: {message}")
+        self.sent_bytes = 0
         self.status = status
         self.foreign = foreign
+
+
+class UploadBlockedError(Exception):
+    """A proxy lets an upload pass neither whole nor in parts; the message says what to change."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import io
+import re
 import select
 import socket
 import ssl
@@ -23,7 +24,17 @@ from pydantic import ValidationError
 
 from fedcore.files.fingerprint import Fingerprint, fingerprint
 from fedcore.protocol.errors import InvalidXmlError
-from fedcore.protocol.messages import MAX_ANSWER_BYTES, RPC_PATH, SLOWEST_BYTES_PER_SECOND, Base, UploadReply, uploads_path
+from fedcore.protocol.messages import (
+    DIGEST_HEADER,
+    LENGTH_HEADER,
+    MAX_ANSWER_BYTES,
+    OFFSET_HEADER,
+    RPC_PATH,
+    SLOWEST_BYTES_PER_SECOND,
+    Base,
+    UploadReply,
+    uploads_path,
+)
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from fedcore.tensors.validation import LONG_PIECE_BYTES
 from fedcore.transport.errors import CaFileError, HttpStatusError, TransientError
@@ -88,6 +99,14 @@ class Download:
             count = response.readinto(view[self.received : self.received + LONG_PIECE_BYTES])
         self.received += count
         return count
+
+
+@dataclass(slots=True)
+class _OutgoingBody:
+    """The body of a request, and how much of it has been written to the socket."""
+
+    content: memoryview
+    sent: int = 0
 
 
 class HttpClient:
@@ -224,32 +243,73 @@ class HttpClient:
         TransientError, HttpStatusError
             There was no such reply.
         """
-        complete = False
+        headers = {"Fedcore-Base": base_id, "Content-Type": "application/octet-stream", **(headers or {})}
+        reply = self._transfer("PUT", uploads_path(round_number), body, session, headers)
+        assert reply is not None
+        return reply
+
+    def upload_part(
+        self, round_number: int, base_id: str, body: memoryview, session: str, headers: Mapping[str, str], digest: str, part: range
+    ) -> UploadReply | None:
+        """Upload the bytes in ``part`` of a body with this digest. Return None if the coordinator has stored them and expects more.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            As for `upload`, or the coordinator expected another offset.
+        """
+        position = {OFFSET_HEADER: str(part.start), LENGTH_HEADER: str(body.nbytes)}
+        headers = {"Fedcore-Base": base_id, "Content-Type": "application/offset+octet-stream", **position, **headers}
+        path, pause_at = uploads_path(round_number, digest), part.stop if part.stop < body.nbytes else None
+        return self._transfer("PATCH", path, body[part.start : part.stop], session, headers, pause_at)
+
+    def upload_offset(self, round_number: int, session: str, digest: str) -> int:
+        """Return how many bytes of the body with this digest the coordinator has.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            The response has no offset.
+        """
 
         def send(connection: http.client.HTTPConnection) -> None:
-            nonlocal complete
-            connection.putrequest("PUT", self._path(uploads_path(round_number)))
-            connection.putheader("Authorization", f"Bearer {session}")
-            connection.putheader("Fedcore-Base", base_id)
-            connection.putheader("Content-Type", "application/octet-stream")
-            connection.putheader("Content-Length", str(body.nbytes))
-            for name, value in (headers or {}).items():
-                connection.putheader(name, value)
-            connection.endheaders()
-            complete = _send_body(connection, body)
-            # A proxy may have buffered the whole body and be forwarding it more slowly.
-            connection.sock.settimeout(_TRANSFER_SECONDS + body.nbytes / SLOWEST_BYTES_PER_SECOND)
+            connection.request("HEAD", self._path(uploads_path(round_number, digest)), headers={"Authorization": f"Bearer {session}"})
 
         response = self._exchange(send, _TRANSFER_SECONDS)
-        answer = self._read(response)
-        if complete:
-            self._observer.transferred("sent", body.nbytes)
-        else:
-            self.disconnect()  # the server still expects the rest of the body
-        reply = _parse_reply(answer)
-        if response.status not in _UPLOAD_STATUSES or reply is None:
+        answer, offset = self._read(response), _offset_of(response)
+        if offset is None:
             raise _status_error(response, answer)
-        return reply
+        return offset
+
+    def _transfer(
+        self, method: str, path: str, content: memoryview, session: str, headers: Mapping[str, str], pause_at: int | None = None
+    ) -> UploadReply | None:
+        """Send a request with weights, and return the reply. Return None if the coordinator confirms the offset ``pause_at``."""
+        resumable = DIGEST_HEADER in headers or OFFSET_HEADER in headers
+        body = _OutgoingBody(content)
+
+        def send(connection: http.client.HTTPConnection) -> None:
+            connection.putrequest(method, self._path(path))
+            for name, value in {"Authorization": f"Bearer {session}", "Content-Length": str(content.nbytes), **headers}.items():
+                connection.putheader(name, value)
+            connection.endheaders()
+            body.sent = 0
+            _send_body(connection, body)
+            # A proxy may have buffered the whole body and be forwarding it more slowly.
+            connection.sock.settimeout(_TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND)
+
+        try:
+            response = self._exchange(send, _TRANSFER_SECONDS, may_resend=lambda: not (resumable and body.sent))
+            answer = self._read(response)
+            if body.sent < content.nbytes:
+                self.disconnect()  # the server still expects the rest of the body
+            is_stored = pause_at is not None and (response.status, _offset_of(response)) == (HTTPStatus.NO_CONTENT, pause_at)
+            return None if is_stored else _upload_reply(response, answer)
+        except (TransientError, HttpStatusError) as error:
+            error.sent_bytes = body.sent
+            raise
+        finally:
+            self._observer.transferred("sent", body.sent)
 
     def interrupt(self) -> None:
         """Cancel another thread's interruptible call, and refuse further ones."""
@@ -273,7 +333,9 @@ class HttpClient:
                 if connection.sock is not None:
                     _break_off(connection)
 
-    def _exchange(self, send: Callable[[http.client.HTTPConnection], None], timeout: float) -> http.client.HTTPResponse:
+    def _exchange(
+        self, send: Callable[[http.client.HTTPConnection], None], timeout: float, may_resend: Callable[[], bool] = lambda: True
+    ) -> http.client.HTTPResponse:
         """Send a request on this thread's connection, and return the response once its headers have arrived."""
         try:
             connection = self._connection()
@@ -294,7 +356,7 @@ class HttpClient:
             except (OSError, http.client.HTTPException) as error:
                 connection.close()
                 # The coordinator may have closed the idle connection. That is not a failure, so resend on a new one.
-                if reused and isinstance(error, _CLOSED_BY_PEER) and not self._interrupted:
+                if reused and isinstance(error, _CLOSED_BY_PEER) and not self._interrupted and may_resend():
                     continue
                 through = f" (through the proxy {self._proxy})" if self._proxy else ""
                 raise TransientError(_describe(error) + through) from error
@@ -361,6 +423,21 @@ def _parse_reply(body: bytes) -> UploadReply | None:
     except ValidationError:
         return None
     return reply if reply.upload or reply.result else None
+
+
+def _offset_of(response: http.client.HTTPResponse) -> int | None:
+    text = response.headers.get(OFFSET_HEADER, "")
+    return int(text) if re.fullmatch("[0-9]{1,18}", text) else None
+
+
+def _upload_reply(response: http.client.HTTPResponse, body: bytes) -> UploadReply:
+    """Return the coordinator's decision on an upload, or raise the error for a response without one."""
+    if (offset := _offset_of(response)) is not None:
+        raise TransientError(f"the coordinator expects the upload to continue at byte {offset}", answered=True)
+    reply = _parse_reply(body)
+    if response.status not in _UPLOAD_STATUSES or reply is None:
+        raise _status_error(response, body)
+    return reply
 
 
 def _status_error(response: http.client.HTTPResponse, body: bytes) -> TransientError | HttpStatusError:
@@ -451,11 +528,11 @@ def _break_off(connection: http.client.HTTPConnection) -> None:
         socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)
 
 
-def _send_body(connection: http.client.HTTPConnection, body: memoryview) -> bool:
-    """Send a request body until it ends or a response arrives, and return whether all of it was sent.
+def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> None:
+    """Send a request body until it ends or a response arrives.
 
-    If not, the caller reads the response as usual and then closes the connection. The coordinator may respond without reading the body, so
-    this also watches for a response while sending is blocked.
+    In that case, the caller reads the response as usual and then closes the connection. The coordinator may respond without reading the
+    body, so this also watches for a response while sending is blocked.
     """
     sock = connection.sock
     timeout = sock.gettimeout()
@@ -464,23 +541,20 @@ def _send_body(connection: http.client.HTTPConnection, body: memoryview) -> bool
     ready.register(sock, select.POLLIN | select.POLLOUT)
     sock.setblocking(False)
     try:
-        for start in range(0, body.nbytes, LONG_PIECE_BYTES):
-            unsent = body[start : start + LONG_PIECE_BYTES]
-            while unsent:
-                if readable.poll(0):
-                    if _has_answer(connection):
-                        return False
-                    continue
-                try:
-                    unsent = unsent[sock.send(unsent) :]
-                except _WOULD_BLOCK:
-                    if not ready.poll(None if timeout is None else timeout * 1000):
-                        raise TimeoutError("the coordinator has stopped reading") from None
-                except _CLOSED_BY_PEER:
-                    return False  # the response may be in the receive buffer; if not, reading it raises this error again
+        while body.sent < body.content.nbytes:
+            if readable.poll(0):
+                if _has_answer(connection):
+                    return
+                continue
+            try:
+                body.sent += sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
+            except _WOULD_BLOCK:
+                if not ready.poll(None if timeout is None else timeout * 1000):
+                    raise TimeoutError("the coordinator has stopped reading") from None
+            except _CLOSED_BY_PEER:
+                return  # the response may be in the receive buffer; if not, reading it raises this error again
     finally:
         sock.settimeout(timeout)
-    return True
 
 
 def _has_answer(connection: http.client.HTTPConnection) -> bool:

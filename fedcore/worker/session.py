@@ -21,7 +21,6 @@ from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
 from fedcore.process.log import log_event
-from fedcore.protocol.checksum import sum64
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
@@ -30,7 +29,6 @@ from fedcore.protocol.messages import (
     NEXT_HEADER,
     PROTOCOL,
     REPORT_HEADER,
-    SUM64_HEADER,
     Base,
     FaultCode,
     HeartbeatReply,
@@ -46,9 +44,10 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
 from fedcore.sites.identity import prove_site, refused_site
-from fedcore.transport.errors import HttpStatusError, TransientError
+from fedcore.transport.errors import HttpStatusError, TransientError, UploadBlockedError
 from fedcore.transport.http import Download, HttpClient
 from fedcore.transport.observer import Observer
+from fedcore.transport.uploads import BodyLimit, OutgoingUpload
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
@@ -101,6 +100,7 @@ class Session:
         """Set once a welcome has contradicted the first one. Every later call then ends the worker."""
         self._given: dict[str, TaskOrder | None] = {}
         """By session: the task that came with the response to the last upload."""
+        self._body_limit = BodyLimit()
         self._registering = threading.Lock()
         self._answered_at = time.monotonic()
         self._retrying = Retrying(
@@ -179,33 +179,31 @@ class Session:
 
     def upload(self, round_number: int, base_id: str, body: memoryview, report: UpdateReport, compression: str = "") -> UploadReply:
         """Upload the weights of an update with their report. If the reply has an ``upload`` id, the report has to be submitted as well."""
-        session, repeated = self.id, False
-        checksum, header = sum64(body), report.to_header()
-        headers = {SUM64_HEADER: checksum, NEXT_HEADER: "1", **({REPORT_HEADER: header} if header else {})}
+        welcome, header = self.welcome, report.to_header()
+        session, limit = welcome.session, self._body_limit if welcome.resumable_uploads else None
+        headers = {NEXT_HEADER: "1", **({REPORT_HEADER: header} if header else {})}
         headers |= {COMPRESSION_HEADER: compression} if compression else {}
+        upload = OutgoingUpload(self._client, round_number, base_id, body, session, headers, limit)
 
-        def attempt() -> UploadReply:
-            nonlocal repeated
-            # The coordinator may have refused the last attempt before it ended, which some proxies do not report, so check.
-            if repeated and self.heartbeat(round_number, 1.0, wait=False).superseded:
+        def attempt() -> UploadReply | None:
+            # The coordinator may have refused the last request before it ended, which some proxies do not report, so check.
+            if upload.interrupted and self.heartbeat(round_number, 1.0, wait=False).superseded:
                 return UploadReply(result=Result.STALE, reason="the round was closed during the upload")
             if self.id != session:
                 raise SessionLostError(session)
-            repeated = True
-            reply = self._client.upload(round_number, base_id, body, session, headers)
-            if reply.upload and reply.sum64 not in {None, checksum}:
-                raise TransientError("the upload was corrupted in transit: the coordinator computed a different checksum", answered=True)
-            self._given = {session: reply.task}
-            return reply
+            return upload.advance()
 
+        reply = None
         try:
-            return self._retry("put_upload", attempt)
+            while reply is None:  # progress resets the backoff
+                reply = self._retry("put_upload", attempt)
+        except UploadBlockedError as error:
+            self._observer.request_ended("put_upload", "failed")
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
         except HttpStatusError as error:
-            if error.foreign:
-                message = f"a proxy refuses uploads of {body.nbytes / 1e6:.1f} MB ({error}); raise its limit"
-                message += " (nginx: client_max_body_size, by default 1 MB)"
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, message)) from error
             raise self._refused(error, session) from error
+        self._given = {session: reply.task}
+        return reply
 
     def submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
         """Report an uploaded update, or the result of an evaluation."""

@@ -43,6 +43,18 @@ def test_wire_needs_hardly_more_than_the_parameters():
     assert 1 <= found["down_ratio"] <= 1.01
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "breaks"), [([], 30), (["--nginx", "--break-mb", 0], 0)], ids=["breaks", "nginx"])
+def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(options, breaks):
+    found = bench("resume", *options)
+    assert found["same_model"]
+    assert found["breaks"] >= breaks
+    assert found["requests"] > 30
+    assert 1 <= found["link_ratio"] <= 1.1
+    assert 1 <= found["socket_ratio"] <= 1.1
+    assert (found["control"]["requests"], found["control"]["link_ratio"]) == (2, pytest.approx(1, abs=0.001))
+
+
 def test_memory_costs_two_models():
     found = bench("memory", "--workers", 2, 17, "--mb", 20)
     assert [row["workers"] for row in found["rows"]] == [2, 17]

@@ -45,8 +45,7 @@ from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
-from fedcore.protocol.checksum import sum64
-from fedcore.protocol.messages import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
+from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX
 from fedcore.protocol.reasons import EndReason
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
@@ -283,26 +282,41 @@ class WorkerProcess:
         into.buffer[:], into.received = body, len(body)
 
     def upload(self, round_number, base_id, body, session, headers):
-        async def put(api):
+        return self.upload_part(round_number, base_id, body, session, headers, headers[DIGEST_HEADER], range(body.nbytes))
+
+    def upload_part(self, round_number, base_id, body, session, headers, digest, part):
+        async def put(api, stop=part.stop):
             _authenticate(api, session)
-            given = UploadHeaders(*(headers.get(name, "") for name in (REPORT_HEADER, SUM64_HEADER, COMPRESSION_HEADER)))
+            given = UploadHeaders(headers.get(REPORT_HEADER, ""), "", headers.get(COMPRESSION_HEADER, ""), digest, part.start)
             incoming = await api.begin_upload(session, round_number, base_id, body.nbytes, given)
             if isinstance(incoming, UploadRefusal):
+                if incoming.offset is not None:
+                    raise TransientError(incoming.reply.reason, answered=True)
                 return incoming.status, incoming.reply
             try:
-                incoming.write(memoryview(bytes(body)))
+                incoming.write(memoryview(bytes(body[part.start : stop])))
             except BodyRefusedError:
                 refusal = api.discard_upload(incoming)
                 return refusal.status, refusal.reply
-            status, reply = await api.finish_upload(incoming, sum64(body))
+            if stop < body.nbytes:
+                api.pause_upload(incoming)
+                return 204, None
+            status, reply = await api.finish_upload(incoming, "")
             if reply.result == "accepted" and NEXT_HEADER in headers:
                 reply = reply.model_copy(update={"task": await api.next_task(session)})
             return status, reply
 
-        status, reply = self._await(self._send, put)
-        if status not in {201, 409, 413, 422}:
+        status, reply = self._await(partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put)
+        if status not in {201, 204, 409, 413, 422}:
             raise HttpStatusError(status, reply.reason)
         return reply
+
+    def upload_offset(self, round_number, session, digest):
+        async def head(api):
+            _authenticate(api, session)
+            return api.upload_offset(session, round_number, digest)
+
+        return self._await(self._send, head)
 
     def close(self, reason=""):
         pass
@@ -493,14 +507,15 @@ class Cluster:
         entrypoint, state_dir = self._scenario.spec["task.entrypoint"], self._folder / f"device-{relay}-{index}"
         return WorkerOptions(coordinator=_URL, entrypoint=entrypoint, index=index, attempt=attempt, state_dir=state_dir)
 
-    async def request(self, server, handle, *, registers=False):
-        """Deliver a request and its reply, unless a fault prevents it.
+    async def request(self, server, handle, *, registers=False, if_lost=None):
+        """Deliver a request and its reply, unless a fault prevents it. ``if_lost`` then delivers the beginning of an upload.
 
         Registrations are spared: a worker that is still loading is not sampled, so the sample would depend on timing.
         """
         faults, number = self._scenario.faults, None if registers else self._requests
         self._requests += not registers
-        if server.api is None or number in faults.lost_requests:
+        handle = if_lost if number in faults.lost_requests else handle
+        if server.api is None or handle is None:
             raise TransientError("connection refused")
         if number in faults.coordinator_crashes:  # at once, or before, during or after a checkpoint that this request may cause
             asyncio.get_running_loop().call_later((0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set)
@@ -516,7 +531,7 @@ class Cluster:
             raise TransientError("connection reset") from None
         if number in faults.worker_crashes:
             raise Killed
-        if number in faults.lost_replies:
+        if number in faults.lost_replies or handle is if_lost:
             raise TransientError("connection reset")
         return reply
 

@@ -96,7 +96,7 @@ def upload(url, ca_file):
             if not str(error).startswith("HTTP 502"):
                 return ["a closed connection"]
             outcome = "502"
-    return [outcome, "at the end" if sent else "at once"]
+    return [outcome, "at the end" if sent == [BODY.nbytes] else "at once"]
 
 
 @pytest.mark.parametrize("name", TABLE)
@@ -112,7 +112,7 @@ def test_what_the_worker_gets(proxied, name):
 @pytest.mark.parametrize("name", TABLE)
 def test_what_the_coordinator_gets(proxied, name, monkeypatch):
     def die(connection, body):
-        connection.sock.sendall(body[: 2**20])
+        connection.sock.sendall(body.content[: 2**20])
         raise ConnectionResetError
 
     monkeypatch.setattr(client_module, "_send_body", die)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 import threading
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import numpy as np
 import pytest
 import safetensors.numpy
 
+from bench.resume import BreakingLink
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
 from fedcore.process.options import InvalidOptionsError
@@ -23,6 +25,13 @@ from tests.docs.pages import pages
 
 COORDINATOR = "coordinator.example.org"
 SNIPPETS = {block.title: block.text for page in pages() if page.path == "docs/proxies.md" for block in page.blocks}
+FRONTS = {
+    "nginx": ("nginx.conf", "listen 443", "listen 127.0.0.1:{port}"),
+    "haproxy": ("haproxy.cfg", "bind :443", "bind 127.0.0.1:{port}"),
+    "caddy": ("Caddyfile", f"https://{FRONT}", "https://localhost:{port}"),
+    "apache2": ("apache.conf", "*:443", "*:{port}"),
+}
+"""The title of each proxy's file on the page, its address there, and its address in a test."""
 
 
 # -- whole jobs ----------------------------------------------------------------------------------------------------------------------------
@@ -58,19 +67,18 @@ def snippet(title, files, **names):
     return text
 
 
-@pytest.mark.parametrize(
-    ("name", "title", "address"),
-    [
-        pytest.param("nginx", "nginx.conf", ("listen 443", "listen 127.0.0.1:{port}"), id="nginx"),
-        pytest.param("haproxy", "haproxy.cfg", ("bind :443", "bind 127.0.0.1:{port}"), id="HAProxy"),
-        pytest.param("caddy", "Caddyfile", (f"https://{FRONT}", "https://localhost:{port}"), id="Caddy"),
-        pytest.param("apache2", "apache.conf", ("*:443", "*:{port}"), id="Apache"),
-    ],
-)
-def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(coordinator, train, files, name, title, address):
-    upstream = {f"{COORDINATOR}:8470": f"localhost:{coordinator.port}"}
-    config = snippet(title, files, **dict([address]), **upstream).replace(COORDINATOR, "localhost")
-    with running(name, config) as proxy:
+@contextmanager
+def documented(name, coordinator, files, **changes):
+    """Run a proxy of the page in front of the coordinator."""
+    title, old, new = FRONTS[name]
+    config = snippet(title, files, **{old: new, f"{COORDINATOR}:8470": f"localhost:{coordinator.port}"}, **changes)
+    with running(name, config.replace(COORDINATOR, "localhost")) as proxy:
+        yield proxy
+
+
+@pytest.mark.parametrize("name", FRONTS)
+def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(coordinator, train, files, name):
+    with documented(name, coordinator, files) as proxy:
         train(f"https://localhost:{proxy.port}/study")
 
 
@@ -112,11 +120,12 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coor
 
     def restart(connection, body):
         if not again:
-            connection.sock.sendall(body[: 2**20])
+            content, body.content = body.content, body.content[: 2**20]
+            send_body(connection, body)
             stop_coordinator(coordinator)
             again.append(start_coordinator(tmp_path, (tmp_path / "job.yaml").read_text(), "--port", coordinator.port, files=files))
-            body = body[2**20 :]
-        return send_body(connection, body)
+            body.content = content
+        send_body(connection, body)
 
     monkeypatch.setattr(client_module, "_send_body", restart)
     config = f"SSLProxyEngine on\nSSLProxyCACertificateFile {files.ca}\nProxyPass / {coordinator.url}/"
@@ -126,6 +135,66 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coor
     finally:
         for one in again:
             stop_coordinator(one)
+
+
+def logged(proxy):
+    """Return the method and status of each request for an upload in nginx's log."""
+    return re.findall(r'"(\w+) /v1/uploads/\S+ \S+" (\d+)', (proxy.folder / "access.log").read_text())
+
+
+def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinator, train):
+    with running("nginx", forwarding("nginx", coordinator.url)) as proxy:
+        train(f"http://127.0.0.1:{proxy.port}")
+        requests = logged(proxy)
+    update = requests[requests.index(("PATCH", "201")) + 1 :]
+    assert requests[0] == ("PUT", "413")
+    size = coordinator.events("update")[-1]["bytes"]
+    assert update == [("PATCH", "204")] * (size // 2**20) + [("PATCH", "201")], "it remembers the largest size that works"
+
+
+def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
+    with running("nginx", forwarding("nginx", coordinator.url, "client_max_body_size 0;")) as proxy:
+        train(f"http://127.0.0.1:{proxy.port}")
+        assert logged(proxy) == [("PUT", "201")] * 2
+
+
+@pytest.mark.parametrize(
+    ("rule", "remedy"),
+    [("client_max_body_size 8k;", "by default 1 MB)"), ("if ($request_method = PATCH) { return 405; }", "the methods HEAD and PATCH")],
+)
+def test_a_proxy_that_lets_no_part_pass_ends_the_worker(coordinator, start, tmp_path, rule, remedy):
+    (tmp_path / "token").write_text(token_of(0))
+    with running("nginx", forwarding("nginx", coordinator.url, rule)) as proxy:
+        status = start(f"http://127.0.0.1:{proxy.port}", "Large", token_file=tmp_path / "token").end()
+    assert status.exit_code == 2
+    assert status.message.startswith("a proxy refuses uploads of ")
+    assert status.message.endswith(remedy)
+
+
+def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, train, monkeypatch):
+    send_body, broken = client_module._send_body, []
+
+    def break_once(connection, body):
+        if not broken:
+            broken.append(True)
+            body.sent = 1
+            raise TimeoutError
+        send_body(connection, body)
+
+    monkeypatch.setattr(client_module, "_send_body", break_once)
+    rule = "client_max_body_size 0; if ($request_method ~ HEAD|PATCH) { return 403; }"
+    with running("nginx", forwarding("nginx", coordinator.url, rule)) as proxy:
+        train(f"http://127.0.0.1:{proxy.port}")
+        assert logged(proxy)[-3:] == [("HEAD", "403"), ("PUT", "201"), ("PUT", "201")]
+
+
+@pytest.mark.parametrize("name", ["nginx", *(pytest.param(name, marks=pytest.mark.long) for name in FRONTS if name != "nginx")])
+def test_uploads_complete_over_a_link_that_always_breaks_before_their_end(coordinator, train, files, name):
+    """With buffering, nginx forwards only complete requests."""
+    changes = {"buffering off": "buffering on"} if name == "nginx" else {}
+    with documented(name, coordinator, files, **changes) as proxy, closing(BreakingLink(proxy.port, 1_500_000)) as link:
+        train(f"https://localhost:{link.port}/study")
+    assert link.breaks >= 2
 
 
 # -- proxies as they are -------------------------------------------------------------------------------------------------------------------

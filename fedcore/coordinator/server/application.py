@@ -69,6 +69,8 @@ class UploadRefusal:
     status: int
     reply: UploadReply
     retry_after_seconds: int | None = None
+    offset: int | None = None
+    """Set if the request should have continued from this byte."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,10 @@ class UploadHeaders:
     report: str = ""
     sum64: str = ""
     compression: str = ""
+    digest: str = ""
+    """Set if the upload is resumable."""
+    offset: int = 0
+    """Position of the request's first byte in the whole body."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,10 +112,17 @@ class Application(Protocol):
     async def begin_upload(
         self, session: str, round_number: int, base: str, length: int, headers: UploadHeaders
     ) -> IncomingUpload | UploadRefusal:
-        """Decide whether to accept an update, before its body is read. The session exists.
+        """Decide whether to accept an update, before its body is read. The session exists, and ``length`` is that of the whole body.
 
-        `IncomingUpload.write` is then called for each chunk, in a thread, and after that either `finish_upload` or `discard_upload`.
+        `IncomingUpload.write` is then called for each chunk, in a thread, and after that `finish_upload`, `pause_upload` or
+        `discard_upload`.
         """
+
+    def pause_upload(self, incoming: IncomingUpload) -> None:
+        """Keep a resumable upload whose request has ended before its last byte."""
+
+    def upload_offset(self, session: str, round_number: int, digest: str) -> int:
+        """Return how many bytes of this upload have been kept."""
 
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Return the status and response for an upload whose body is complete and has this checksum."""

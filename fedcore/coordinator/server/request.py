@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING
@@ -47,7 +48,7 @@ class RequestHead:
         return self.headers.get("expect", "").lower() == "100-continue"
 
     def body_length(self) -> int:
-        """Return the length of the body of a POST or PUT.
+        """Return the length of the body of a POST, PUT or PATCH.
 
         Raises
         ------
@@ -59,6 +60,19 @@ class RequestHead:
         if self.length is None:
             raise HttpError(411, "Content-Length is required", reason="no_length")
         return self.length
+
+    def byte_count(self, name: str) -> int:
+        """Return the value of a required header that counts bytes.
+
+        Raises
+        ------
+        HttpError
+            It is missing or invalid.
+        """
+        text = self.headers.get(name.lower(), "").strip()
+        if not re.fullmatch("[0-9]{1,18}", text):
+            raise HttpError(400, f"the header {name} must be a number of bytes")
+        return int(text)
 
 
 class HeadReader:

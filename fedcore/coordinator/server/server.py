@@ -75,7 +75,7 @@ def _non_blocking(listener: socket.socket) -> socket.socket:
 
 
 _RPC_PATHS = frozenset({RPC_PATH, HUB_PATH + RPC_PATH})
-_UPLOADS = re.compile(re.escape(uploads_path(0))[:-1] + "([0-9]{1,9})")
+_UPLOADS = re.compile(re.escape(uploads_path(0))[:-1] + "([0-9]{1,9})(?:/([0-9a-f]{32}))?")
 _WEIGHTS = re.compile(re.escape(weights_path(0))[:-1] + f"([0-9]{{1,9}})({STEP_SUFFIX})?")
 _ACCEPT_BATCH = 64
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -323,8 +323,9 @@ class HttpServer:
                 self._mark_idle(connection)
                 return await self._rpc.serve(connection, head, lambda: self._idle.pop(connection, None))
             if found := _UPLOADS.fullmatch(path):
-                _require(head, "PUT")
-                return await self._transfers.put(connection, head, int(found[1]))
+                _require(head, *(("HEAD", "PATCH") if found[2] else ("PUT",)))
+                serve = self._transfers.offset if method == "HEAD" else self._transfers.upload
+                return await serve(connection, head, int(found[1]), found[2] or "")
             if found := _WEIGHTS.fullmatch(path):
                 _require(head, "GET", "HEAD")
                 return await self._transfers.get(connection, head, int(found[1]))

@@ -3,6 +3,8 @@
 A small thread pool moves bodies between sockets and files in chunks. Sockets, checksums, files and numpy release the GIL, so transfers run
 in parallel while the event loop handles calls. Small models are read from disk once and then served from memory
 (`ModelCache`).
+
+An upload with a digest may take several requests (docs/protocol.md, "Resumable uploads"). Between them it holds no slot or thread.
 """
 
 from __future__ import annotations
@@ -24,7 +26,17 @@ from fedcore.coordinator.server.connection import CONTINUE, clear_tls_errors
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.request import response_head
 from fedcore.protocol.checksum import Sum64
-from fedcore.protocol.messages import COMPRESSION_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, SUM64_HEADER
+from fedcore.protocol.messages import (
+    COMPRESSION_HEADER,
+    DIGEST_HEADER,
+    LENGTH_HEADER,
+    NEXT_HEADER,
+    OFFSET_HEADER,
+    REPORT_HEADER,
+    STEP_SUFFIX,
+    SUM64_HEADER,
+    UploadReply,
+)
 from fedcore.tensors.validation import LONG_PIECE_BYTES, PIECE_BYTES
 
 if TYPE_CHECKING:
@@ -36,7 +48,6 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.limits import Limits, MinimumRate
     from fedcore.coordinator.server.request import RequestHead
     from fedcore.coordinator.storage.spool import IncomingUpload
-    from fedcore.protocol.messages import UploadReply
 
 
 ReadPiece: TypeAlias = "Callable[[int, int], memoryview]"
@@ -86,10 +97,33 @@ class _RateMonitor:
         self._moved += size
 
 
-def _receive_body(
-    sock: socket.socket, first: bytes, length: int, incoming: IncomingUpload, heard: Callable[[], object], pace: MinimumRate
-) -> str:
-    """Receive the body of an upload, and return its checksum.
+class _BodySink:
+    """Passes the body of a request to an upload. A resumable upload computes its own digest; for others, this computes the checksum."""
+
+    def __init__(self, incoming: IncomingUpload, *, resumable: bool) -> None:
+        self.incoming = incoming
+        self.resumable = resumable
+        self._checksum = Sum64()
+
+    @property
+    def sum64(self) -> str:
+        """The checksum of the body; empty for a resumable upload."""
+        return "" if self.resumable else self._checksum.hexdigest()
+
+    def write(self, piece: memoryview) -> None:
+        """Store a piece. Raises like `IncomingUpload.write`."""
+        if not self.resumable:
+            self._checksum.update(piece)
+        self.incoming.write(piece)
+
+    def salvage(self, piece: memoryview) -> None:
+        """Store the last bytes before an interruption, if the upload can continue after them."""
+        if self.resumable:
+            self.incoming.write(piece)
+
+
+def _receive_body(sock: socket.socket, first: bytes, length: int, sink: _BodySink, heard: Callable[[], object], pace: MinimumRate) -> None:
+    """Receive the body of a request.
 
     Parameters
     ----------
@@ -98,8 +132,8 @@ def _receive_body(
     first : bytes
         The part of the body that has been read already.
     length : int
-        Length of the whole body.
-    incoming : IncomingUpload
+        Length of the request's body.
+    sink : _BodySink
         Stores each piece.
     heard : callable
         Called about once a second while bytes arrive.
@@ -111,41 +145,43 @@ def _receive_body(
     IncompleteBodyError, StalledError
         The client has disconnected, or sends too slowly.
     BodyRefusedError
-        ``incoming`` does not need the rest.
+        The upload does not need the rest.
     """
     buffer = _buffer()
     monitor = _RateMonitor(heard, pace)
-    checksum, received, calls = Sum64(), 0, 0
+    received = calls = 0
     # A TLS socket returns one record at a time, and takes no flags.
     flags = 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
     with _blocking(sock):
         while received < length:
-            piece = incoming.room(min(LONG_PIECE_BYTES, length - received))
+            piece = sink.incoming.room(min(LONG_PIECE_BYTES, length - received))
             if piece is None:
                 piece = buffer[: min(_BUFFER_BYTES, length - received)]
             filled = 0
             if received < len(first):
                 filled = min(len(first) - received, len(piece))
                 piece[:filled] = first[received : received + filled]
-            while filled < len(piece):
-                try:
-                    count = sock.recv_into(piece[filled:], 0, flags)
-                except _TIMED_OUT:
-                    monitor.check(filled)
-                    continue
-                except OSError as error:
-                    raise IncompleteBodyError(str(error)) from error
-                if not count:
-                    raise IncompleteBodyError(f"the body ended after {received + filled} of {length} bytes")
-                filled += count
-                calls += 1
-                if filled < len(piece) and (flags or not calls % _RECORDS_PER_CHECK):
-                    monitor.check(filled)
-            monitor.piece_done(filled)
-            checksum.update(piece)
-            incoming.write(piece)
+            try:
+                while filled < len(piece):
+                    try:
+                        count = sock.recv_into(piece[filled:], 0, flags)
+                    except _TIMED_OUT:
+                        monitor.check(filled)
+                        continue
+                    except OSError as error:
+                        raise IncompleteBodyError(str(error)) from error
+                    if not count:
+                        raise IncompleteBodyError(f"the body ended after {received + filled} of {length} bytes")  # noqa: TRY301
+                    filled += count
+                    calls += 1
+                    if filled < len(piece) and (flags or not calls % _RECORDS_PER_CHECK):
+                        monitor.check(filled)
+                monitor.piece_done(filled)
+            except (IncompleteBodyError, StalledError):
+                sink.salvage(piece[:filled])
+                raise
+            sink.write(piece)
             received += filled
-    return checksum.hexdigest()
 
 
 def _send_file(
@@ -296,7 +332,7 @@ _JSON = "application/json"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 
 
-_CODES = {200: "ok", 201: "ok", 206: "ok", 409: "ok", 422: "ok", 401: "unknown_session", 413: "too_large", 503: "busy"}
+_CODES = {200: "ok", 201: "ok", 204: "ok", 206: "ok", 409: "ok", 422: "ok", 401: "unknown_session", 413: "too_large", 503: "busy"}
 """Values of the metrics' label ``code`` by HTTP status. A late, duplicate or rejected update is ``ok``: the request was answered."""
 
 
@@ -310,10 +346,12 @@ class TransferEndpoint:
         self._uploads = FairSemaphore(limits.upload_slots, limits.queue_seconds)
         self._downloads = FairSemaphore(limits.download_slots, limits.queue_seconds)
         self._uploading: dict[str, ClientConnection] = {}
+        self._receiving: dict[str, asyncio.Event] = {}
+        """By worker: set when the request that holds its slot has ended."""
         self._cache = ModelCache()
 
-    async def put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> None:
-        """Receive an update.
+    async def upload(self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str) -> None:
+        """Receive an update, or a part of the one with this ``digest``.
 
         Raises
         ------
@@ -322,14 +360,36 @@ class TransferEndpoint:
         StalledError, IncompleteBodyError
             The client is too slow, or has disconnected.
         """
-        status, reply, session = await self._count("put_upload", self._put(connection, head, round_number), lambda answer: answer[0])
+        request = self._upload(connection, head, round_number, digest)
+        status, reply, session = await self._count("put_upload", request, lambda answer: answer[0])
+        if status == 204:
+            await self._send_offset(connection, head, reply.bytes)
+            return
         if reply.result == "accepted" and NEXT_HEADER.lower() in head.headers:  # a long poll, which has no slot and is not timed
             reply = reply.model_copy(update={"task": await self._app.next_task(session)})
         body = reply.model_dump_json(exclude_none=True).encode()
         await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
 
+    async def offset(self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str) -> None:
+        """Tell a worker where its upload continues. Raises the same errors as `upload`.
+
+        After a link has failed, this end may still wait for the rest of a request. That request is ended first, so the offset is final.
+        """
+        session, worker = self._session(connection, head)
+        if head.length:
+            raise HttpError(400, "a HEAD must not have a body")
+        if (older := self._uploading.pop(worker, None)) is not None:
+            older.abort()
+        if (ended := self._receiving.get(worker)) is not None:
+            await ended.wait()
+        await self._send_offset(connection, head, self._app.upload_offset(session, round_number, digest))
+
+    async def _send_offset(self, connection: ClientConnection, head: RequestHead, offset: int) -> None:
+        headers: dict[str, str | int] = {OFFSET_HEADER: offset, "Cache-Control": "no-store"}
+        await connection.send(response_head(204, headers, keep_alive=head.keep_alive), self._limits.pace)
+
     async def get(self, connection: ClientConnection, head: RequestHead, version: int) -> None:
-        """Send a global model, or a byte range of it. Raises the same errors as `put`."""
+        """Send a global model, or a byte range of it. Raises the same errors as `upload`."""
         await self._count("get_weights", self._get(connection, head, version), int)
 
     async def _count(self, method: str, request: Awaitable[T], status_of: Callable[[T], int]) -> T:
@@ -349,83 +409,102 @@ class TransferEndpoint:
         self._app.answered(method, _CODES.get(status_of(answer), "error"), time.monotonic() - began)
         return answer
 
-    async def _put(self, connection: ClientConnection, head: RequestHead, round_number: int) -> tuple[int, UploadReply, str]:
+    async def _upload(
+        self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str
+    ) -> tuple[int, UploadReply, str]:
+        """Return status, reply and session. With 204 the upload is incomplete, and the reply has only its bytes so far."""
         session, worker = self._session(connection, head)
         length = head.body_length()
+        offset, total = (head.byte_count(OFFSET_HEADER), head.byte_count(LENGTH_HEADER)) if digest else (0, length)
+        if offset + length > total:
+            raise HttpError(400, f"this part ends at byte {offset + length}, but {LENGTH_HEADER} is {total}")
+        digest = digest or head.headers.get(DIGEST_HEADER.lower(), "")
         base = head.headers.get("fedcore-base", "")
         if not base and round_number:  # only initial weights have no base
             raise HttpError(400, "the header Fedcore-Base is missing: the ID of the global model that the update was trained from")
-        async with self._only(worker, connection), self._uploads.taken(worker):
-            if self._uploading.get(worker) is not connection:
-                raise IncompleteBodyError("the worker has started a newer upload")
-            headers = UploadHeaders(*(head.headers.get(name.lower(), "") for name in (REPORT_HEADER, SUM64_HEADER, COMPRESSION_HEADER)))
-            incoming = await self._app.begin_upload(session, round_number, base, length, headers)
+        report, sum64, compression = (head.headers.get(name.lower(), "") for name in (REPORT_HEADER, SUM64_HEADER, COMPRESSION_HEADER))
+        headers = UploadHeaders(report, sum64, compression, digest, offset)
+        async with self._only(worker, connection):
+            incoming = await self._app.begin_upload(session, round_number, base, total, headers)
             if isinstance(incoming, UploadRefusal):
                 _refuse(incoming)
-            checksum = await self._receive(connection, session, length, incoming, expects_continue=head.expects_continue)
-            status, reply = await self._app.finish_upload(incoming, checksum)
+            sink = _BodySink(incoming, resumable=bool(digest))
+            await self._receive(connection, session, length, sink, expects_continue=head.expects_continue)
+            if offset + length < total:
+                self._app.pause_upload(incoming)
+                return 204, UploadReply(bytes=offset + length), session
+            status, reply = await self._app.finish_upload(incoming, sink.sum64)
         return status, reply, session
 
     @contextlib.asynccontextmanager
     async def _only(self, worker: str, connection: ClientConnection) -> AsyncIterator[None]:
-        """Abort an earlier upload from the same worker, which has either abandoned it or is trying to use more than one slot."""
+        """Hold a slot. Abort an earlier upload from the same worker, which has abandoned it or is trying to use more than one slot."""
         older = self._uploading.get(worker)
         if older is not None:
             older.abort()
             self._app.replaced(worker)
         self._uploading[worker] = connection
         try:
-            yield
+            async with self._uploads.taken(worker):
+                if self._uploading.get(worker) is not connection:
+                    raise IncompleteBodyError("the worker has started a newer upload")
+                self._receiving[worker] = asyncio.Event()
+                try:
+                    yield
+                finally:
+                    self._receiving.pop(worker).set()
         finally:
             if self._uploading.get(worker) is connection:
                 del self._uploading[worker]
 
-    async def _receive(
-        self, connection: ClientConnection, session: str, length: int, incoming: IncomingUpload, *, expects_continue: bool
-    ) -> str:
-        """Receive a body and return its checksum."""
+    async def _receive(self, connection: ClientConnection, session: str, length: int, sink: _BodySink, *, expects_continue: bool) -> None:
+        """Receive a body. If that fails, pause or discard its upload."""
         try:
             if expects_continue:
                 await connection.send(CONTINUE, self._limits.pace)
             if length <= PIECE_BYTES:
-                return await self._receive_here(connection, session, length, incoming)
+                await self._receive_here(connection, session, length, sink)
+                return
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(
+            await loop.run_in_executor(
                 self._pool,
                 _receive_body,
                 connection.sock,
                 connection.take(length),
                 length,
-                incoming,
+                sink,
                 lambda: loop.call_soon_threadsafe(self._app.heard, session),
                 self._limits.pace,
             )
         except BodyRefusedError:
-            refusal = self._app.discard_upload(incoming)
+            refusal = self._app.discard_upload(sink.incoming)
             assert refusal is not None
             _refuse(refusal)
-        except BaseException:
-            self._app.discard_upload(incoming)
+        except BaseException as error:
+            if sink.resumable and isinstance(error, IncompleteBodyError | StalledError):
+                self._app.pause_upload(sink.incoming)
+            else:
+                self._app.discard_upload(sink.incoming)
             raise
 
-    async def _receive_here(self, connection: ClientConnection, session: str, length: int, incoming: IncomingUpload) -> str:
+    async def _receive_here(self, connection: ClientConnection, session: str, length: int, sink: _BodySink) -> None:
         """Receive a short body without a thread."""
         clock = asyncio.get_running_loop().time
         started = heard = clock()
         body = bytearray()
-        while len(body) < length:
-            data = await connection.read(length - len(body), self._limits.pace.deadline(started, len(body)))
-            if not data:
-                raise IncompleteBodyError(f"the body ended after {len(body)} of {length} bytes")
-            body += data
-            if clock() - heard >= _HEARD_SECONDS:
-                heard = clock()
-                self._app.heard(session)
-        piece = memoryview(body)
-        checksum = Sum64()
-        checksum.update(piece)
-        incoming.write(piece)
-        return checksum.hexdigest()
+        try:
+            while len(body) < length:
+                data = await connection.read(length - len(body), self._limits.pace.deadline(started, len(body)))
+                if not data:
+                    raise IncompleteBodyError(f"the body ended after {len(body)} of {length} bytes")  # noqa: TRY301
+                body += data
+                if clock() - heard >= _HEARD_SECONDS:
+                    heard = clock()
+                    self._app.heard(session)
+        except (IncompleteBodyError, StalledError):
+            sink.salvage(memoryview(body))
+            raise
+        sink.write(memoryview(body))
 
     async def _get(self, connection: ClientConnection, head: RequestHead, version: int) -> int:
         session, worker = self._session(connection, head)
@@ -496,6 +575,7 @@ class TransferEndpoint:
 def _refuse(refusal: UploadRefusal, *, close: bool = True) -> NoReturn:
     """Respond with the application's refusal, which the application has already counted."""
     headers = {} if refusal.retry_after_seconds is None else {"Retry-After": str(refusal.retry_after_seconds)}
+    headers |= {} if refusal.offset is None else {OFFSET_HEADER: str(refusal.offset)}
     body = refusal.reply.model_dump_json(exclude_none=True).encode()
     raise HttpError(refusal.status, refusal.reply.reason, close=close, body=body, content_type=_JSON, headers=headers)
 

@@ -10,7 +10,9 @@ import mmap
 import os
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import xxhash
 
 from fedcore.codecs.codec import PLAIN
 from fedcore.coordinator.errors import BodyRefusedError
@@ -101,6 +103,18 @@ class SpoolMemory:
 Spooled: TypeAlias = SpoolFile | SpoolMemory
 
 
+class UploadIdentity(NamedTuple):
+    """What a request has to repeat to resume an upload."""
+
+    worker: str
+    round: int
+    digest: str
+    """XXH3-128 of the whole body, in hex."""
+    base: str
+    size_bytes: int
+    compression: str
+
+
 class IncomingUpload:
     """An update that is being received. Each piece is checked and stored when it arrives.
 
@@ -122,11 +136,15 @@ class IncomingUpload:
         See `UpdateValidator`.
     codec : Codec
         How the body is encoded.
+    identity : UploadIdentity, optional
+        Set if the upload is resumable.
 
     Attributes
     ----------
     received : int
         Bytes so far.
+    offset : int
+        Bytes that arrived before the current request.
     problem : Rejected, OSError or None
         Why the rest of the body is not needed.
     """
@@ -144,6 +162,7 @@ class IncomingUpload:
         *,
         any_length: bool = False,
         codec: Codec = PLAIN,
+        identity: UploadIdentity | None = None,
     ) -> None:
         self.session = session
         self.round = round_number
@@ -151,7 +170,9 @@ class IncomingUpload:
         self.size_bytes = size_bytes
         self.report = report
         self.sum64 = sum64
-        self.received = 0
+        self.identity = identity
+        self.received = self.offset = 0
+        self._hash = None if identity is None else xxhash.xxh3_128()
         self.problem: Rejected | OSError | None = None
         self._decoder = None if base is None else codec.decoder(base)
         if base is not None and self._decoder is not None and size_bytes == codec.size(base.layout):
@@ -171,6 +192,8 @@ class IncomingUpload:
             The update is invalid, or the disk is full; see ``problem``.
         """
         self.received += piece.nbytes
+        if self._hash is not None:
+            self._hash.update(piece)
         for part in [piece] if self._decoder is None else self._decoder.feed(piece):
             self.problem = self._validator.feed(part)
             if self.problem is None:
@@ -180,6 +203,11 @@ class IncomingUpload:
                     self.problem = error
             if self.problem is not None:
                 raise BodyRefusedError
+
+    @property
+    def digest(self) -> str:
+        """The digest of the bytes so far; empty unless the upload is resumable."""
+        return "" if self._hash is None else self._hash.hexdigest()
 
     def finish(self) -> Checked | Rejected:
         """Return the result of the checks on the whole body."""
@@ -326,3 +354,53 @@ class PendingUploads:
         """Drop the uploads for earlier rounds."""
         for session in [s for s, upload in self._by_session.items() if upload.round < round_number]:
             self.drop(session)
+
+
+class PartialUploads:
+    """Resumable uploads that lack some of their bytes, at most one for each worker.
+
+    An upload keeps the state of its decoder, checks and digest while it is paused, so no byte is read twice.
+    """
+
+    def __init__(self, spool: Spool) -> None:
+        self._spool = spool
+        self._paused: dict[str, IncomingUpload] = {}
+        self._receiving: set[IncomingUpload] = set()
+        """Those that a request is adding to, and whose round has not closed meanwhile."""
+
+    def find(self, worker: str, round_number: int, digest: str) -> IncomingUpload | None:
+        """Return a worker's paused upload if it is for this round and has this digest."""
+        paused = self._paused.get(worker)
+        identity = None if paused is None else paused.identity
+        return paused if identity is not None and (identity.round, identity.digest) == (round_number, digest) else None
+
+    def start(self, incoming: IncomingUpload) -> None:
+        """Record that a request adds to a new or paused upload."""
+        if incoming.identity is not None:
+            self._paused.pop(incoming.identity.worker, None)
+            self._receiving.add(incoming)
+
+    def pause(self, incoming: IncomingUpload) -> None:
+        """Keep an upload for the next request, or delete it if its round has closed."""
+        if incoming.identity is None or incoming not in self._receiving:
+            self._spool.give_back(incoming.file, discard_bytes=True)
+            return
+        self._receiving.remove(incoming)
+        self.drop(incoming.identity.worker)
+        self._paused[incoming.identity.worker] = incoming
+
+    def forget(self, incoming: IncomingUpload) -> None:
+        """Record that a request has completed or discarded an upload. The caller owns its file."""
+        self._receiving.discard(incoming)
+
+    def drop(self, worker: str) -> None:
+        """Delete the paused upload of a worker, if there is one."""
+        paused = self._paused.pop(worker, None)
+        if paused is not None:
+            self._spool.give_back(paused.file, discard_bytes=True)
+
+    def drop_older(self, round_number: float) -> None:
+        """Delete the uploads for earlier rounds. One that is being received is deleted when it pauses."""
+        self._receiving = {incoming for incoming in self._receiving if incoming.round >= round_number}
+        for worker in [worker for worker, paused in self._paused.items() if paused.round < round_number]:
+            self.drop(worker)

@@ -1,0 +1,131 @@
+"""Measure the bytes of an upload over a link that keeps breaking, or through nginx with its defaults: ``python -m bench resume``.
+
+A real worker uploads the initial weights and one update to a real coordinator. The figures are relative to the size of these two bodies.
+The control is the same job over a link that does not break.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import shutil
+import socket
+import struct
+import subprocess
+import tempfile
+import termios
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from bench.control import PIECE
+from bench.figures import machine, tell
+from bench.job import echo_job, start_coordinator, start_workers
+from bench.wire import Relay
+from fedcore.protocol.events import UpdateReceived
+from fedcore.report.run_directory import MODEL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_NGINX = """\
+daemon off;
+master_process off;
+pid pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path body;
+    proxy_temp_path responses;
+    server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{target}; }} }}
+}}
+"""
+
+
+class BreakingLink(Relay):
+    """Resets the connection that carries each ``every_bytes``-th byte to the coordinator.
+
+    ``up`` includes the bytes that are lost in the link's receive buffer at that moment.
+    """
+
+    def __init__(self, port: int, every_bytes: float) -> None:
+        self._every_bytes = self._left = every_bytes
+        self.breaks = 0
+        self.requests: list[str] = []
+        """The methods of the requests for uploads."""
+        super().__init__(port)
+
+    def _pass(self, source: socket.socket, target: socket.socket, up: bool) -> None:  # noqa: FBT001 - a thread's argument
+        if not up:
+            with source:
+                super()._pass(source, target, up)
+            return
+        with contextlib.suppress(OSError), source:
+            while data := source.recv(PIECE):
+                with self._counting:
+                    self.up += len(data)
+                    passed, self._left = int(min(len(data), self._left)), self._left - len(data)
+                    broken = self._left <= 0
+                    if broken:
+                        self._left, self.breaks = self._every_bytes, self.breaks + 1
+                method, _, path = data[:20].partition(b" ")
+                if path.startswith(b"/v1/uploads/"):
+                    self.requests.append(method.decode())
+                target.sendall(data[:passed])
+                if broken:
+                    self.up += struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[0]
+                    source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    break
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+
+@contextlib.contextmanager
+def _nginx(target: int) -> Iterator[int]:
+    """Run nginx with its default limit and buffering in front of a port, and yield its own port."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+        Path(folder, "nginx.conf").write_text(_NGINX.format(port=port, target=target), encoding="utf-8")
+        command = [shutil.which("nginx") or "/usr/sbin/nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf"]
+        with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+            try:
+                yield port  # the worker retries until it listens
+            finally:
+                process.terminate()
+
+
+def _run(megabytes: float, every_bytes: float, *, nginx: bool) -> dict[str, Any]:
+    with contextlib.ExitStack() as stack:
+        coordinator = stack.enter_context(start_coordinator(echo_job(1, megabytes, 1)))
+        port = urlsplit(coordinator.url).port or 0
+        link = BreakingLink(stack.enter_context(_nginx(port)) if nginx else port, every_bytes)
+        stack.callback(link.close)
+        began = time.monotonic()
+        with start_workers(coordinator, 1, f"http://127.0.0.1:{link.port}"):
+            coordinator.finish()
+        needed = 2 * (coordinator.events_of(UpdateReceived)[-1].bytes or 0)
+        log = (coordinator.run_dir / "worker-0.log").read_text("utf-8").split()
+        repeated = sum(int(word.partition("=")[2]) for word in log if word.startswith("repeated_bytes="))
+        with (coordinator.run_dir / MODEL).open("rb") as file:
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+    return {
+        "link_ratio": round(link.up / needed, 4),
+        "socket_ratio": round(1 + repeated / needed, 4),
+        "breaks": link.breaks,
+        "requests": len(link.requests),
+        "seconds": round(time.monotonic() - began, 1),
+        "model_sha256": digest,
+    }
+
+
+def measure_resume(megabytes: float, break_megabytes: float, *, nginx: bool) -> dict[str, Any]:
+    """Return the bytes that entered the link and those that the worker wrote to its sockets, relative to the bodies."""
+    found = _run(megabytes, break_megabytes * 1e6 or float("inf"), nginx=nginx)
+    control = _run(megabytes, float("inf"), nginx=False)
+    same = found.pop("model_sha256") == control.pop("model_sha256")
+    tell(f"resume {megabytes:g} MB, {found['breaks']} breaks: {found['link_ratio']} times the bytes, control {control['link_ratio']}")
+    setup = {"bench": "resume", "mb": megabytes, "break_mb": break_megabytes, "nginx": nginx}
+    return {**setup, **found, "same_model": same, "control": control, **machine()}
