@@ -1492,6 +1492,24 @@ spec:
                           maxLength: 32
                       required: [worker, round, seconds]
                     x-kubernetes-list-type: atomic
+                  missing:
+                    description: Who the job is waiting for.
+                    type: array
+                    maxItems: 16
+                    items:
+                      description: Workers that are absent, or have yet to answer, for the same reason.
+                      type: object
+                      properties:
+                        workers:
+                          description: Their names, or those of their sites.
+                          type: string
+                          maxLength: 512
+                        reason:
+                          description: Why they are missing.
+                          type: string
+                          maxLength: 512
+                      required: [workers, reason]
+                    x-kubernetes-list-type: atomic
                   observedTime:
                     description: Time of the report.
                     type: string

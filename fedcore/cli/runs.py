@@ -7,21 +7,24 @@ import signal
 import sys
 import time
 from datetime import UTC, datetime
+from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, Literal
+from urllib.request import ProxyHandler, build_opener
 
 from fedcore.cli.report import find_run
 from fedcore.local.event_tail import EventTail
 from fedcore.local.resume import resume_command
 from fedcore.protocol.events import Listening
+from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.report.run_directory import EVENTS, JOB, LOGS, find_process, read_events
 from fedcore.report.summary import describe_caveats
 from fedcore.report.write_report import read_summary
 from fedcore.spec.loading import load_job
 from fedcore.text import first_names
-from fedcore.views.explanations import WORKER_LOGS, Sentences, span
+from fedcore.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.views.final_message import closing, describe_best, describe_metrics, explain_end, short
-from fedcore.views.live_state import LiveState, WorkerState, describe_clients
+from fedcore.views.live_state import LiveState, describe_clients
 from fedcore.views.selection import make_view
 from fedcore.views.terminal import align, wrapped
 
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 
 _LOOK_SECONDS = 0.2
 _STOP_SECONDS = 60.0
+_ANSWER_SECONDS = 10.0
 _FAILED = 1
 
 
@@ -90,8 +94,9 @@ def why(run: str) -> int:
     text = Sentences()
     if running:
         text.add(f"{name} is running, and has completed {done}")
-        for sentence in _troubles(run_dir, now):
-            text.add(sentence, WORKER_LOGS)
+        job = load_job(run_dir / JOB)
+        for sentence in _troubles(run_dir, job, now):
+            text.add(sentence, ASK_SITES if job.spec.workers.sites and not (run_dir / LOGS).is_dir() else WORKER_LOGS)
     elif summary["phase"] == Phase.INTERRUPTED:
         text.add(f"{name} was interrupted after {done}", "continue it with `{resume}`")
     else:
@@ -104,18 +109,30 @@ def why(run: str) -> int:
     return 0
 
 
-def _troubles(run_dir: Path, now: datetime) -> Iterator[str]:
+def _troubles(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     """Yield the problems that block a running job."""
-    job = load_job(run_dir / JOB)
-    state = LiveState.begin(*_size(job), evaluators=job.spec.workers.evaluators)
+    state, address = LiveState.begin(*_size(job), evaluators=job.spec.workers.evaluators), ""
     for event in read_events(run_dir / EVENTS):
         state.feed(event)
-    yield from state.troubles(now)
-    training = [worker for worker in state.workers.values() if worker.state is WorkerState.TRAINING and worker.since is not None]
-    if state.opened is not None and training:
-        names = first_names([worker.name for worker in training], 5)
-        so_far = f"{state.accepted} of {state.required} updates after {span((now - state.opened).total_seconds())}"
-        yield f"Round {state.round} has {so_far}; still training: {names}"
+        address = event.metrics if isinstance(event, Listening) else address
+    progress = _read_progress(address)
+    yield from state.troubles(now, absent=progress is None)
+    if progress is None:
+        yield "The coordinator does not answer, so it is unknown who else is missing"
+    elif progress.missing:
+        if state.opened is not None:
+            waited = span((now - state.opened).total_seconds())
+            yield f"Round {progress.round} has {progress.accepted} of {progress.required} updates after {waited}"
+        yield from (one.sentence for one in progress.missing)
+
+
+def _read_progress(address: str) -> Progress | None:
+    """Ask the coordinator, which runs on this machine. The events lack the steps of secure aggregation."""
+    try:
+        with build_opener(ProxyHandler({})).open(f"{address}/progress", timeout=_ANSWER_SECONDS) as response:
+            return Progress.model_validate_json(response.read())
+    except (OSError, ValueError, HTTPException):
+        return None
 
 
 def _size(job: FederatedJob) -> tuple[int, int, Quorum]:

@@ -387,6 +387,7 @@ def _settings(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site jobs[/bold]")
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs offered to this site, and its policy's decision on each."""
+    from fedcore.sites.runner import find_write_problem
     from fedcore.tasks.statistics.releases import ReleaseLog
 
     with _reporting():
@@ -394,10 +395,14 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     for hub in known["hubs"]:
         if hub["problem"]:
             print(f"{hub['url']}: {hub['problem']}", file=sys.stderr)
+    problem = find_write_problem(state_dir)
+    if problem:
+        print(f"{problem}, so this list may be out of date", file=sys.stderr)
     if not known["jobs"]:
         print("no jobs are offered")
     for job in known["jobs"]:
-        print(_terms(job, job["state"], job["why"], files=files))
+        state, why = ("paused", problem) if problem and job["state"] in {"approved", "paused"} else (job["state"], job["why"])
+        print(_terms(job, state, why, files=files))
     with _reporting():
         if ReleaseLog(state_dir).pending():
             print("new statistics are waiting for approval; see fedcore site release")

@@ -30,6 +30,7 @@ class ExitReason(StrEnum):
     INVALID = "invalid"  # an option, the entrypoint or a parameter is wrong; a retry would fail too
     UNREACHABLE = "unreachable"  # the coordinator has not responded for too long
     CRASHED = "crashed"  # the task or the worker itself failed
+    DISK_FULL = "disk_full"  # a file could not be written for lack of space
 
 
 class Cause(StrEnum):
@@ -41,6 +42,12 @@ class Cause(StrEnum):
     CHANGED_TERMS = "the coordinator changed the job after this worker had joined it"
     VERSION = "it has another version of secure aggregation"
     NO_DATA = "it has no training samples"
+    DISK_FULL = "its disk is full"
+    AUDIT_LOG = "its audit log cannot be written"
+    STATE = "its state directory cannot be used"
+    LEDGER = "its privacy ledger cannot be used"
+    DATA = "its data cannot be read; the path may be wrong"
+    IMPORT = "its task is not installed, or cannot be imported"
     PARAMETER = "its task does not accept a parameter of the job"
     INVALID = "its settings or its task do not fit the job; see its own log"
     FAILED = "it failed; see its own log"
@@ -56,7 +63,9 @@ _EXIT_CODES = {
     ExitReason.UNAUTHORIZED: 2,
     ExitReason.INVALID: 2,
     ExitReason.UNREACHABLE: 4,
+    ExitReason.DISK_FULL: 5,  # there may be no room for a termination message
 }
+EXIT_DISK_FULL = _EXIT_CODES[ExitReason.DISK_FULL]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,5 +122,6 @@ def write_termination(file: Path | None, status: ExitStatus) -> None:
     if file is None:
         return
     message = " ".join(status.message.split())[:_MAX_MESSAGE]
+    cause = {} if status.cause is None else {"cause": status.cause.name}
     with contextlib.suppress(OSError):  # the exit code must suffice
-        file.write_text(json.dumps({"schema": 1, "reason": str(status.reason), "message": message}) + "\n", encoding="utf-8")
+        file.write_text(json.dumps({"schema": 1, "reason": str(status.reason), "message": message, **cause}) + "\n", encoding="utf-8")

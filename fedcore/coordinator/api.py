@@ -44,6 +44,7 @@ from fedcore.protocol.reasons import Rejection, Result
 from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer, SiteReport, sign_offers
 from fedcore.tensors.validation import Rejected
+from fedcore.text import one_line
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -171,7 +172,9 @@ class Api:
         hub.accept(token)
         if self._site_reports.get(site.name) != report:
             self._site_reports[site.name] = report
-            log_event("site", name=site.name, version=report.version, refuses=report.refused.get(engine.run_id))
+            reason = one_line(report.refused.get(engine.run_id) or report.refused.get(self._runtime.uid, ""))  # on a cluster, the latter
+            log_event("site", name=site.name, version=report.version, refuses=reason or None)
+            self._runtime.handle(msg.ReportSite(site.name, reason))
         offer = Offer.of(
             engine.spec,
             site,

@@ -374,6 +374,7 @@ class Runtime:
             required=engine.required,
             registered=engine.members.live_count,
             sites=sorted(engine.spec.workers.site_slots & {worker.index for worker in engine.members.live()}),
+            missing=engine.missing,
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(now), 3),
             late=self.late,

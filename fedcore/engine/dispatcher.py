@@ -97,6 +97,8 @@ class Dispatcher:
                 self._submit(event, now)
             case msg.LeaveJob():
                 self._leave(event, now)
+            case msg.ReportSite():
+                self.sessions.note_site(event.site, event.reason)
             case msg.VersionWritten():
                 self._written(event)
             case msg.SumHeld():
@@ -393,6 +395,8 @@ class Dispatcher:
             return
         self.sessions.remove(worker, event.reason, now)
         self._state.answer(event.ticket, msg.Empty())
+        if worker.index in self._state.spec.workers.site_slots:  # it may be repaired at any time, like a site that is switched off
+            return
         match event.reason.partition(": "):
             case ("invalid", ": ", text):  # a retry would fail too
                 message = f"{worker.name} cannot take part: {text}"
@@ -407,7 +411,8 @@ class Dispatcher:
         alike = state.failures.alike(failure)
         # A task that has worked before may work again after a restart. A rejected update would be made from the same weights and seed.
         has_worked = self.protocol.has_updates() or (failure.reason is EndReason.TASK_FAILED and bool(state.version))
-        if state.end is None and not has_worked and alike > replicas - state.required and state.failures.is_repeated(failure):
+        tolerated = replicas - (1 if worker.index in state.spec.workers.site_slots else state.required)  # a site can repair its data
+        if state.end is None and not has_worked and alike > tolerated and state.failures.is_repeated(failure):
             state.stop(failure.reason, failure.describe(alike, replicas))
 
     def check_limits(self, now: float) -> EndRequest | None:

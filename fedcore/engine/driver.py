@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fedcore.engine.missing import find_missing
 from fedcore.engine.state import Stage
 from fedcore.protocol.reasons import Phase
 
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from fedcore.engine.quorum import QuorumMet
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
+    from fedcore.protocol.progress import Missing
     from fedcore.spec import Spec
 
 _FeatureT = TypeVar("_FeatureT", bound="Feature")
@@ -105,6 +107,11 @@ class Driver(ABC):
     def selection(self) -> dict[str, Any]:
         """``main_metric``, ``best_version`` and ``best_value``, as in the progress; empty if no feature selects a model."""
         return {name: value for feature in self.dispatcher.features for name, value in feature.progress().items()}
+
+    @property
+    def missing(self) -> list[Missing]:
+        """The workers that are absent or owe an answer."""
+        return find_missing(self.state, self.dispatcher)
 
     @property
     def round(self) -> Round | None:

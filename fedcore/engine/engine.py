@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.spec import Spec
 
+_WAITED_TOO_LONG = {EndReason.QUORUM_LOST, EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.DEADLINE_EXCEEDED}
+
 
 class Engine(Driver):
     """Runs one job. Use `fedcore.coordinator.assembly.build_engine`, which selects the protocol and the features from the spec.
@@ -120,7 +122,7 @@ class Engine(Driver):
         else:
             self.state.update_quorum(now)
             if (ending := self._check_limits(now)) is not None:
-                self.state.stop(*ending)
+                self.state.stop(*self._name_missing(ending))
             elif self.stage is Stage.BETWEEN:
                 self._begin_next(now)
             else:
@@ -203,6 +205,11 @@ class Engine(Driver):
 
     def _is_out_of_time(self, now: float) -> bool:
         return self.active_deadline is not None and now >= self.active_deadline
+
+    def _name_missing(self, ending: EndRequest) -> EndRequest:
+        """Add who was missing to the end of a job with sites, whose logs the organizer cannot read."""
+        missing = self.missing if self.spec.workers.sites and ending.reason in _WAITED_TOO_LONG else []
+        return ending._replace(message=". ".join([ending.message, *(one.sentence for one in missing)]))
 
     def _check_limits(self, now: float) -> EndRequest | None:
         if self.state.pending_end is not None:

@@ -102,6 +102,10 @@ class FinalTasks:
         """Return whether a worker is carrying out the task of this stage. It may still be evaluating while others finish."""
         return worker.index in self._pending and (self._kind is TaskKind.EVALUATE or worker.index in self._ordered)
 
+    def is_waiting_for(self, worker: Worker) -> bool:
+        """Return whether a live worker has yet to carry out the task of this stage."""
+        return self._protocol.members is None and worker.index in self._unanswered and self._kind in worker.kinds
+
     def accept(self, worker: Worker, answer: CompletedAnswer | DeferredAnswer | DeclinedAnswer, report: UpdateReport) -> SubmitReply:
         """Take the answer to a final task."""
         is_open = self.is_for(self._state.current_round, report.base) and self._protocol.members is None

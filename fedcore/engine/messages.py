@@ -108,6 +108,14 @@ class LeaveJob:
 
 
 @dataclass(frozen=True, slots=True)
+class ReportSite:
+    """A site says why it does not take part; ``reason`` is empty if it does."""
+
+    site: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class VersionWritten:
     """A checkpoint is on disk, after `WriteVersion` or `AdoptInitial`."""
 
@@ -182,6 +190,7 @@ SharedInput: TypeAlias = (
     | RejectUpload
     | SubmitUpdate
     | LeaveJob
+    | ReportSite
     | VersionWritten
     | SumHeld
     | VersionFailed

@@ -62,12 +62,14 @@ class RestartPolicy:
     max_restarts: int
     """Restarts after failures; 0 for none."""
     backoff_seconds: float
-    """Wait before the first restart. It doubles with each further one, up to `MAX_BACKOFF_SECONDS`."""
+    """Wait before the first restart. It doubles with each further one, up to ``max_backoff_seconds``."""
+    max_backoff_seconds: float = MAX_BACKOFF_SECONDS
+    stable_seconds: float = STABLE_SECONDS
 
     def backoff(self, streak: int) -> float:
         """Return the delay in seconds after this many consecutive exits."""
         doublings = min(streak - 1, 16)  # far above the longest backoff, and no overflow
-        return min(self.backoff_seconds * 2.0**doublings, MAX_BACKOFF_SECONDS)
+        return min(self.backoff_seconds * 2.0**doublings, self.max_backoff_seconds)
 
 
 def after_end(record: Record, cause: Cause, started_at: float | None, ended_at: float, policy: RestartPolicy) -> Record | GaveUp:
@@ -89,7 +91,7 @@ def after_end(record: Record, cause: Cause, started_at: float | None, ended_at: 
         return record
     if cause is Cause.FATAL or (cause is Cause.FAILED and record.restarts >= policy.max_restarts):
         return GaveUp(record, cause)
-    lasted = started_at is not None and ended_at - started_at >= STABLE_SECONDS
+    lasted = started_at is not None and ended_at - started_at >= policy.stable_seconds
     streak = 1 if lasted else record.streak + 1
     free = cause is Cause.DISRUPTED and streak <= FREE_DISRUPTIONS
     not_before = ended_at if free else ended_at + policy.backoff(streak)

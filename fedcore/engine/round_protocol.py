@@ -77,6 +77,10 @@ class RoundProtocol(Feature, ABC):
         """Return the next order of a member, if it has one."""
         return None
 
+    def describe_waiting(self) -> dict[int, str]:
+        """Return what the exchange is waiting for, by the index of each member that has yet to answer."""
+        return {}
+
     def accept_step(self, index: int, answer: SumAnswer) -> None:
         """Take the answer of a member to such an order."""
 

@@ -9,9 +9,10 @@ from fedcore.engine import messages as msg
 from fedcore.engine.feature import features_for
 from fedcore.engine.long_polls import PollKind, Polls
 from fedcore.engine.membership import Worker
+from fedcore.engine.round import Answered
 from fedcore.engine.state import rounded
 from fedcore.engine.welcome import make_welcome
-from fedcore.protocol.events import WorkerLeft, WorkerLost, WorkerRegistered
+from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
 from fedcore.protocol.messages import FaultCode, HeartbeatReply, TaskKind, TaskOrder
 
 if TYPE_CHECKING:
@@ -39,6 +40,10 @@ class Sessions:
         self.polls = Polls()
         self.lost_at: dict[int, float] = {}
         """By index: when the worker last left or was lost. A restart of the coordinator loses all of them."""
+        self.left: dict[int, str] = {}
+        """By index: why the worker has left, until it takes part again."""
+        self.site_reports: dict[str, str] = {}
+        """By name: why a site says that it does not take part."""
         self.can_finish = False
         """Whether the task has ``finish``, which is known once such a worker has registered."""
 
@@ -73,7 +78,12 @@ class Sessions:
         state = self._state
         heapq.heappush(self._timeouts, (worker.silent_at, worker.session))
         state.given_up.pop(worker.index, None)
+        self.left.pop(worker.index, None)
         self.can_finish |= TaskKind.FINISH in worker.kinds
+        participant = state.round.participants.get(worker.index) if state.round is not None and state.round_open else None
+        is_needed = worker.index in state.spec.workers.site_slots and state.members.live_count <= state.required
+        if participant is not None and participant.answered is Answered.EXHAUSTED and is_needed:
+            participant.ask_again()  # the site may have been repaired, and the deadline may be days away
         if kind != "reconnect" and state.round is not None and worker.index in state.round.participants:
             state.round.participants[worker.index].waited_for = False
         state.record(WorkerRegistered(worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples))
@@ -95,8 +105,14 @@ class Sessions:
         """End the session of a worker."""
         self._release(worker.session)
         self._state.members.remove(worker)
-        self.lost_at[worker.index] = now
+        self.lost_at[worker.index], self.left[worker.index] = now, reason
         self._state.record(WorkerLeft(worker=worker.name, reason=reason))
+
+    def note_site(self, site: str, reason: str) -> None:
+        """Record why a site does not take part, if that has changed."""
+        if reason != self.site_reports.get(site, ""):
+            self.site_reports[site] = reason
+            self._state.record(SiteReported(site=site, reason=reason))
 
     def apply_spec(self, old: Spec, now: float) -> None:
         """Remove the workers for which the changed spec no longer has a slot."""

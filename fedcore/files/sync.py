@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pathlib import Path
 
+NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+"""Error numbers of a full disk, an exhausted quota and a limit on the size of files."""
+
 
 def sync_file(descriptor: int) -> None:
     """Wait until a file is on disk. On macOS, ``fsync`` alone leaves it in the drive's cache."""
@@ -43,10 +46,14 @@ def write_atomically(path: Path, content: str | bytes | memoryview, mode: int = 
     """Replace a file atomically, so that readers see either the old or the new content."""
     part = path.with_name(f".{path.name}.part")
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content.encode() if isinstance(content, str) else content)
-        file.flush()
-        sync_file(file.fileno())
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content.encode() if isinstance(content, str) else content)
+            file.flush()
+            sync_file(file.fileno())
+    except OSError:
+        part.unlink(missing_ok=True)  # it would keep a full disk full
+        raise
     part.replace(path)
 
 

@@ -195,6 +195,15 @@ class WorkerLeft(Event):
     reason: str = ""
 
 
+class SiteReported(Event):
+    """A site has said why it does not take part, or that it no longer has such a reason."""
+
+    event: Literal["site_reported"] = "site_reported"
+    site: str
+    reason: str
+    """For example, that it is waiting for approval, or that its disk is full. Empty when that is over."""
+
+
 class RoundOpened(Event):
     """A round has started collecting updates."""
 
@@ -544,6 +553,7 @@ LogEvent: TypeAlias = (
     | WorkerRegistered
     | WorkerLost
     | WorkerLeft
+    | SiteReported
     | RoundOpened
     | RoundProgressed
     | TaskSent

@@ -6,6 +6,24 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+MAX_MISSING = 16
+"""Maximum number of different reasons for which workers are listed as missing."""
+
+
+class Missing(BaseModel):
+    """Workers that are absent, or have yet to answer, for the same reason."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+    workers: str
+    """Their names, or those of their sites, separated by commas."""
+    reason: str
+
+    @property
+    def sentence(self) -> str:
+        """Both as a sentence, without a period."""
+        return f"Missing {self.workers}: {self.reason}"
+
 
 class Progress(BaseModel):
     """Progress of a job. New fields may be added; readers ignore unknown ones."""
@@ -29,6 +47,7 @@ class Progress(BaseModel):
     """Live workers."""
     sites: list[Annotated[int, Field(ge=0, le=999)]] = Field([], max_length=1000)
     """Indexes of the live workers that belong to sites."""
+    missing: list[Missing] = Field([], max_length=MAX_MISSING)
     quorum_met: bool
     quorum_lost_seconds: float
     late: int

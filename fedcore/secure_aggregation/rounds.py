@@ -38,6 +38,13 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Hello, SumAnswer, UpdateReport
     from fedcore.spec import Spec
 
+_AWAITED = {
+    SumStep.SHARE: "its encrypted shares",
+    SumStep.UPLOAD: "its masked update",
+    SumStep.AGREE: "its signature of the list of members",
+    SumStep.OPEN: "its shares for unmasking the sum",
+}
+
 
 class HeldSum(BaseModel):
     """A round whose masked sum is on disk. Members unmask only one sum per round, so a restarted coordinator has to continue with it."""
@@ -249,6 +256,13 @@ class SecureRounds(RoundProtocol):
         if order is None or state.model is None:
             return None
         return TaskOrder(kind=TaskKind.SUM, round=state.current_round, base=state.model.to_wire(), sum=order)
+
+    def describe_waiting(self) -> dict[int, str]:
+        """Name the current step for each member that has yet to answer it."""
+        masked = self.sum
+        if masked is None or (masked.counted and not masked.held) or self.state.stage not in {Stage.SUMMING, Stage.EVALUATING}:
+            return {}
+        return dict.fromkeys(masked.missing.intersection(self.members or ()), f"secure aggregation is waiting for {_AWAITED[masked.step]}")
 
     def accept_step(self, index: int, answer: SumAnswer) -> None:
         """Take a member's answer to the current step."""

@@ -21,6 +21,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
 from fedcore.client.options import check_public, check_url
 from fedcore.files.strict_model import Model
+from fedcore.files.sync import sync_file
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.process.options import is_loopback
 from fedcore.protocol.messages import (
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 
 REFUSED = str(Cause.POLICY)
 """This is all that the coordinator learns. The details are in the site's own log and audit log."""
+_TOO_FEW_SAMPLES = "it has fewer samples than data.minSamples in the policy"
+"""Unlike `REFUSED`, this is no fault of the coordinator, so the job needs no new approval."""
 REGRESSION, BOOSTING = "fedcore.models.regression:task", "fedcore.models.boosting:BoostingTask"
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 
@@ -368,14 +371,25 @@ def _located(policy: SitePolicy, file: Path) -> SitePolicy:
     return policy.model_copy(update={"hubs": hubs, "jobs": jobs, "audit": located(policy.audit), "own_files": tuple(own)})
 
 
-AuditEvent: TypeAlias = Literal["approved", "called", "contested", "ended", "refused", "registered", "sent", "waiting"]
+AuditEvent: TypeAlias = Literal["approved", "called", "contested", "ended", "paused", "refused", "registered", "sent", "waiting"]
 
 
 def write_audit(path: Path, event: AuditEvent, **more: Any) -> None:
-    """Add a line to an audit log."""
-    line = json.dumps({"at": datetime.now(UTC).isoformat(timespec="seconds"), "event": event, **more})
-    with path.open("a", encoding="utf-8") as file:
-        file.write(f"{line}\n")
+    """Add a line to an audit log, and wait until it is on disk. Raise OSError if it is not, so that nothing is sent unrecorded."""
+    line = json.dumps({"at": audit_time(), "event": event, **more})
+    is_file = path.is_file() or not path.exists()  # not a pipe or a terminal
+    with path.open("a+b" if is_file else "ab") as file:
+        size = os.fstat(file.fileno()).st_size if is_file else 0
+        is_torn = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"  # a full disk has cut the last line short
+        file.write(b"\n" * is_torn + f"{line}\n".encode())
+        file.flush()
+        if is_file:
+            sync_file(file.fileno())
+
+
+def audit_time() -> str:
+    """Return the current time as the audit log has it."""
+    return datetime.now(UTC).isoformat(timespec="seconds")
 
 
 class PolicyGuard:
@@ -534,12 +548,12 @@ class PolicyGuard:
         if self._rule is not None and (limits := self._rule.methods.get(method)) is not None and size_bytes > limits.reply_bytes:
             self._refuse([f"a reply of {size_bytes} bytes to {method}(), at most {limits.reply_bytes} are allowed (replyBytes)"])
 
-    def _refuse(self, problems: list[str]) -> None:
+    def _refuse(self, problems: list[str], message: str = REFUSED) -> None:
         """Stop the worker if there are any violations."""
         if problems:
             self.record("refused", problem="; ".join(problems))
             raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, REFUSED, detail=f"{'; '.join(problems)}; see --policy", cause=Cause.POLICY)
+                ExitStatus(ExitReason.INVALID, message, detail=f"{'; '.join(problems)}; see --policy", cause=Cause.POLICY)
             )
 
     # -- what leaves the site --------------------------------------------------------------------------------------------------------------
@@ -559,7 +573,7 @@ class PolicyGuard:
         """
         self._samples_unknown = abilities.samples_unknown if abilities.samples else abilities.eval_samples_unknown
         if not self._samples_unknown and (samples := abilities.samples or abilities.eval_samples) < self.min_samples:
-            self._refuse([f"{samples} samples, at least {self.min_samples} are needed to take part"])
+            self._refuse([f"{samples} samples, at least {self.min_samples} are needed to take part"], _TOO_FEW_SAMPLES)
         return replace(abilities, samples=self.rounded(abilities.samples), eval_samples=self.rounded(abilities.eval_samples))
 
     def release(self, report: UpdateReport, body: memoryview | None = None, *, masked: bool = False, **where: int) -> UpdateReport:
@@ -620,5 +634,5 @@ class PolicyGuard:
         try:
             yield
         except OSError as error:
-            message = f"--policy: cannot write to the audit log {self._policy.audit}: {error.strerror}"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, REFUSED, detail=message, cause=Cause.POLICY)) from error
+            message = f"cannot write to the audit log {self._policy.audit}: {error.strerror}"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.AUDIT_LOG)) from error

@@ -8,20 +8,23 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
+import os
 import sys
 import threading
 import time
-from contextlib import closing
+from collections import deque
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from fedcore.auth.keys import public_text, read_site_key
-from fedcore.client.exit_status import ExitReason, after_stop
+from fedcore.client.exit_status import EXIT_DISK_FULL, Cause, ExitReason, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.files.fingerprint import fingerprint, hash_file
 from fedcore.files.lock import lock_file
-from fedcore.files.sync import write_atomically
+from fedcore.files.sync import NO_SPACE, write_atomically
 from fedcore.process.log import log_event
 from fedcore.process.options import ProcessOptions
 from fedcore.protocol.errors import RpcFaultError
@@ -31,7 +34,7 @@ from fedcore.report.run_directory import MODEL, STATE, write_json
 from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_approved_files
 from fedcore.sites.identity import prove_identity
 from fedcore.sites.offers import Offer, SiteReport, read_offers
-from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, read_policy, write_audit
+from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, audit_time, read_policy, write_audit
 from fedcore.sites.same_code import DIFFERS, find_difference, read_code
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
@@ -50,6 +53,8 @@ if TYPE_CHECKING:
 
 JOBS = "jobs.json"
 """The offered jobs and their states, as shown by ``fedcore site jobs``."""
+STALE = "jobs.stale"
+"""Exists while there is no room to update `JOBS`. It is empty, so it can be created on a full disk."""
 APPROVALS = "approvals.json"
 """The site's approvals by job ID, as written by ``fedcore site approve``."""
 AUDIT = "audit.jsonl"
@@ -63,8 +68,12 @@ _SCAN_SHARE = 0.05
 _CODE_CHANGED = "the installed code has changed since it was approved"
 _KILL_SECONDS = 25.0
 """Time that workers have to stop. It is longer than they take, and shorter than the 30 s that Kubernetes and systemd grant."""
-_RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=10)
+_RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60)
 """A worker is restarted as long as the job is offered, because the cause may be on the organizer's side, or be fixed at the site."""
+_RECOVERED_SECONDS = 30.0
+"""A job counts as paused until its restarted worker has run for this long."""
+_UNRECORDED = 1000
+"""Maximum number of decisions that are kept in memory until the audit log can be written again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +104,45 @@ class Approval(NamedTuple):
     """Seconds since 1970."""
     files: dict[str, str] | None = None
     """SHA-256 of each file, to tell later which have changed."""
+
+
+class Trouble(NamedTuple):
+    """Why a site cannot take part for the moment."""
+
+    public: str
+    """What the organizer is told: one of a few fixed sentences."""
+    detail: str
+    """What stays at the site."""
+
+    @classmethod
+    def of_write(cls, error: OSError, path: Path, cause: Cause) -> Trouble:
+        """Return the trouble of a file that cannot be written. ``cause`` applies unless the disk is full."""
+        return cls(Cause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}")
+
+    @classmethod
+    def of_exit(cls, exited: Exited, log: Path) -> Trouble:
+        """Return the trouble of a worker that has failed."""
+        if exited.exit_code == EXIT_DISK_FULL:
+            public: str = Cause.DISK_FULL
+        elif exited.cause in Cause.__members__:
+            public = Cause[exited.cause]
+        elif exited.exit_code > 128:
+            public = "its worker was killed, for example for lack of memory"
+        else:
+            public = _REASONS_OF_EXITS.get(exited.reason, Cause.FAILED)
+        message = exited.message.removeprefix(public).strip() or f"exit code {exited.exit_code}"
+        return cls(public, f"{message}; see {log}")
+
+    def __str__(self) -> str:
+        return f"{self.public.removesuffix('; see its own log')}: {self.detail}"
+
+
+_REASONS_OF_EXITS: dict[str, str] = {
+    ExitReason.INVALID: Cause.INVALID,
+    ExitReason.NAME_IN_USE: "another process has its worker's slot",
+    ExitReason.UNAUTHORIZED: "the coordinator does not accept its key",
+    ExitReason.UNREACHABLE: "its worker cannot reach the coordinator",
+}
 
 
 class SiteDecision(NamedTuple):
@@ -179,6 +227,13 @@ def read_approvals(state_dir: Path) -> dict[str, Approval]:
         return {}
 
 
+def find_write_problem(state_dir: Path) -> str:
+    """Return why ``fedcore site run`` cannot update `JOBS`, or an empty string."""
+    if not os.access(state_dir, os.W_OK):
+        return f"{state_dir} is read-only"
+    return f"the disk of {state_dir} is full" if (state_dir / STALE).exists() else ""
+
+
 class _HubWatcher(threading.Thread):
     """Polls a hub for the site's jobs."""
 
@@ -192,6 +247,8 @@ class _HubWatcher(threading.Thread):
         self._news = threading.Event()
         self._settings = settings
         self._client = HttpClient(hub.url + HUB_PATH, settings.ca_file or hub.ca_file)
+        self._told: set[str] = set()
+        """Jobs whose coordinators have last heard that the site does not take part."""
 
     def report_code(self, code: Mapping[str, str]) -> None:
         """Set `SiteReport.code`, and poll at once if it has changed, because no worker starts before the hub has compared it."""
@@ -205,8 +262,23 @@ class _HubWatcher(threading.Thread):
                 self.answer = (self._ask(), "")
             except (TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError) as error:
                 self.answer = (None, str(error))
+            for offer in self.answer[0] or ():
+                if offer.path and (offer.uid in self.refused or offer.uid in self._told):
+                    with suppress(TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError):
+                        self._tell_coordinator(offer)
             self._news.wait(_POLL_SECONDS)
             self._news.clear()
+
+    def _tell_coordinator(self, offer: Offer) -> None:
+        """Say why the site does not take part to a coordinator that is not the hub itself."""
+        refused = {uid: reason for uid, reason in self.refused.items() if uid == offer.uid}
+        client = HttpClient(self.hub.url + offer.path, self._settings.ca_file or self.hub.ca_file)
+        try:
+            token = prove_identity(client, self._settings.key, self._settings.site, 0, 0, offer.coordinator_key)
+            client.call("fedcore.jobs", (token, SiteReport(version=build_version(), refused=refused).model_dump(by_alias=True)))
+        finally:
+            client.disconnect()
+        self._told = (self._told - {offer.uid}) | refused.keys()
 
     def _ask(self) -> tuple[Offer, ...]:
         token = prove_identity(self._client, self._settings.key, self._settings.site, 0, 0, self.hub.key)
@@ -241,8 +313,14 @@ class _Job:
     offered: bool = True
     """Whether the hub answers and still offers it. Otherwise no worker is started."""
     state: str = ""
-    """State according to the last decision, or ``ended``."""
+    """State according to the last decision, ``paused`` or ``ended``."""
     why: str = ""
+    public: str = ""
+    """Why the site does not take part, as far as the organizer may know."""
+    failures: dict[int, Trouble] = field(default_factory=dict)
+    """By index: why a worker has failed, until it has recovered."""
+    unwritable: Trouble | None = None
+    """Set if the files that a worker needs to start could not be written."""
     result: str = ""
     """How the job has ended, as its coordinator has told a worker."""
     deviated: float = 0.0
@@ -285,6 +363,10 @@ class SiteRunner:
         self._answers: dict[HubAddress, tuple[tuple[Offer, ...] | None, str]] = {}
         self._jobs: dict[str, _Job] = {}
         self._written: Any = None
+        self._unrecorded: deque[tuple[AuditEvent, dict[str, Any]]] = deque(maxlen=_UNRECORDED)
+        self._audit_trouble: Trouble | None = None
+        self._problems: dict[str, str] = {}
+        """The last error of each kind that was logged."""
         self._monitor = ProcessMonitor()
 
     # -- the loop --------------------------------------------------------------------------------------------------------------------------
@@ -309,7 +391,15 @@ class SiteRunner:
                     try:
                         self._look()
                     except OSError as error:  # the disk may be full, which must not affect running workers
-                        log_event("site_stuck", at="error", error=str(error))
+                        self._log_problem("site_stuck", str(error))
+                    else:
+                        self._log_problem("site_stuck", "")
+
+    def _log_problem(self, event: str, error: str, **more: Any) -> None:
+        """Log an error once for as long as it lasts. An empty one ends it."""
+        if error and error != self._problems.get(event):
+            log_event(event, at="error", error=error, **more)
+        self._problems[event] = error
 
     def _supervise(self, job: _Job, event: Event) -> None:
         """Pass an event to a job's supervisor, and start and signal workers as it decides."""
@@ -321,7 +411,7 @@ class SiteRunner:
                 try:
                     self._start(job, action.name)
                 except OSError as error:
-                    log_event("site_stuck", at="error", error=str(error))
+                    job.failures[_index(action.name)] = Trouble.of_write(error, self._directory / job.id, Cause.STATE)
                     failed.append(Exited(action.name, 1))
         for exited in failed:
             self._supervise(job, exited)
@@ -329,6 +419,7 @@ class SiteRunner:
     def _look(self) -> None:
         """Check for changes, and start and stop workers accordingly."""
         self._read_policy()
+        self._flush_audit()
         for hub in [self._settings.hub] if self._settings.hub is not None else self._policy.hubs if self._policy is not None else ():
             if hub not in self._watchers:
                 self._watchers[hub] = _HubWatcher(hub, self._settings)
@@ -341,25 +432,26 @@ class SiteRunner:
             if job.state != "ended":
                 self._judge(job, approvals.get(job.id))
         for watcher in self._watchers.values():
-            refused = {
-                job.offer.uid: job.why if job.code and job.state == "refused" else _REASONS_FOR_HUB[job.state]
-                for job in self._jobs.values()
-                if job.hub == watcher.hub and job.state in _REASONS_FOR_HUB
-            }
-            watcher.refused = refused
+            jobs = [job for job in self._jobs.values() if job.hub == watcher.hub and job.state != "ended"]
+            watcher.refused = {job.offer.uid: job.public for job in jobs if job.public}
             watcher.report_code({job.offer.uid: job.code for job in self._jobs.values() if job.hub == watcher.hub and job.code})
         self._write_jobs()
+        for job in self._jobs.values():
+            if job.result and not job.running and not (self._directory / job.id / REPORT).exists():
+                self._conclude(job)  # there was no room for it when the job ended
 
     def _read_policy(self) -> None:
         now = fingerprint(self._settings.policy)
-        if now == self._policy_seen:
+        if now == self._policy_seen and self._policy is not None:
             return
         self._policy_seen = now
         try:
             self._policy = read_policy(self._settings.policy)
         except ValueError as error:
             self._policy = None
-            log_event("policy_unusable", at="error", error=str(error), message="nothing is allowed until it is corrected")
+            self._log_problem("policy_unusable", str(error), message="nothing is allowed until it is corrected")
+        else:
+            self._log_problem("policy_unusable", "")
 
     # -- hubs ------------------------------------------------------------------------------------------------------------------------------
 
@@ -449,10 +541,7 @@ class SiteRunner:
         if decision.why == _CODE_CHANGED and approval is not None and approval.files:
             decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
         decision = self._check_partners(job, decision)
-        if decision[:2] != (job.state, job.why):
-            job.state, job.why = decision[:2]
-            log_event("job", name=offer.name, state=job.state, why=job.why or None)
-            self._record(job, decision.state, problem=job.why or None, spec_sha256=offer.spec_sha256, code_sha256=job.installed)
+        self._set_state(job, decision)
         wanted = ""
         if policy is not None and decision.rule is not None:
             narrowed = narrow(policy, decision.rule, offer, job.installed, self._directory / job.id)
@@ -463,17 +552,46 @@ class SiteRunner:
             if job.running:
                 self._stop(job)
                 return
-            if wanted:
-                (self._directory / job.id).mkdir(mode=0o700, exist_ok=True)
-                if offer.cohort is not None:
-                    write_json(
-                        _roster_file(self._directory / job.id, offer.cohort), {str(i): key for i, key in offer.cohort.roster.items()}
-                    )
-                write_atomically(self._directory / job.id / "policy.json", wanted)
-            job.policy, job.supervisor = wanted, _supervisor()
-        if decision.rule is not None and job.compared and job.offered and not job.result:
+            job.policy, job.supervisor, job.failures = wanted, _supervisor(), {}
+        job.unwritable = None
+        if decision.rule is not None and job.compared and job.offered and not job.result and self._audit_trouble is None:
+            try:
+                self._prepare(job)
+            except OSError as error:
+                job.unwritable = Trouble.of_write(error, self._directory / job.id, Cause.STATE)
+                return
             job.relay = decision.rule.relay
             self._supervise(job, WorkersWanted(tuple(offer.indexes)))
+
+    def _set_state(self, job: _Job, decision: SiteDecision) -> None:
+        """Log and record a job's state if it has changed. A job that is approved is paused while the site has trouble."""
+        running, steady = job.supervisor.running_workers, time.monotonic() - _RECOVERED_SECONDS
+        job.failures = {i: one for i, one in job.failures.items() if i in job.offer.indexes and running.get(i, math.inf) > steady}
+        trouble = self._audit_trouble or job.unwritable or next(iter(job.failures.values()), None)
+        state: AuditEvent = decision.state
+        why, job.public = decision.why, _REASONS_FOR_HUB.get(decision.state, "")
+        if state == "approved" and trouble is not None:
+            state, why, job.public = "paused", str(trouble), str(trouble.public)
+        elif state == "refused" and job.code:  # how its code differs from that of its partners
+            job.public = why
+        elif self._policy is None:
+            job.public = "its policy file cannot be used"
+        elif state == "refused" and not job.installed and self._policy.rule(job.offer.name) is not None:
+            job.public = str(Cause.IMPORT)
+        if (state, why) != (job.state, job.why):
+            job.state, job.why = state, why
+            log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
+            self._record(job, state, problem=why or None, spec_sha256=job.offer.spec_sha256, code_sha256=job.installed)
+
+    def _prepare(self, job: _Job) -> None:
+        """Write the files that the workers of a job read, unless they are up to date."""
+        folder, cohort = self._directory / job.id, job.offer.cohort
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if cohort is not None and not _roster_file(folder, cohort).exists():
+            write_json(_roster_file(folder, cohort), {str(index): key for index, key in cohort.roster.items()})
+        file = folder / "policy.json"
+        if not file.exists() or file.read_bytes() != job.policy.encode():
+            write_atomically(file, job.policy)
 
     def _check_partners(self, job: _Job, decision: SiteDecision) -> SiteDecision:
         """Refuse a job whose other sites have other code, or are given a false key for this site."""
@@ -497,7 +615,7 @@ class SiteRunner:
 
     def _start(self, job: _Job, worker: str) -> None:
         settings, offer, relay, folder = self._settings, job.offer, job.relay, self._directory / job.id
-        index = int(worker.removeprefix("worker-"))
+        index = _index(worker)
         arguments = (
             ["worker"]
             if relay is None
@@ -527,9 +645,14 @@ class SiteRunner:
             job.result = exited.message
         if job.result:
             if not job.running:
-                self._conclude(job)
+                with suppress(OSError):  # `_look` tries again
+                    self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
             job.deviated = time.time()
+        elif exited.exit_code and not job.supervisor.interrupted:
+            index, trouble = _index(exited.name), Trouble.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
+            if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:  # that follows each crash, and would hide its cause
+                job.failures[index] = trouble
 
     # -- what the site keeps ---------------------------------------------------------------------------------------------------------------
 
@@ -538,10 +661,21 @@ class SiteRunner:
         return self._policy.audit if self._policy is not None and self._policy.audit is not None else self._directory / AUDIT
 
     def _record(self, job: _Job, event: AuditEvent, **more: Any) -> None:
+        self._unrecorded.append((event, {"at": audit_time(), "job": job.offer.name, "id": job.id, "hub": job.hub.url, **more}))
+        self._flush_audit()
+
+    def _flush_audit(self) -> None:
+        """Write the decisions that the audit log still lacks. No worker starts until it has them all."""
         try:
-            write_audit(self._audit, event, job=job.offer.name, id=job.id, hub=job.hub.url, **more)
+            while self._unrecorded:
+                event, fields = self._unrecorded[0]
+                write_audit(self._audit, event, **fields)
+                self._unrecorded.popleft()
         except OSError as error:
-            log_event("audit_failed", at="error", file=str(self._audit), error=error.strerror)
+            self._audit_trouble = Trouble.of_write(error, self._audit, Cause.AUDIT_LOG)
+        else:
+            self._audit_trouble = None
+        self._log_problem("audit_failed", "" if self._audit_trouble is None else self._audit_trouble.detail)
 
     def _conclude(self, job: _Job) -> None:
         """Write the report of a job that has ended: only what this site did in it."""
@@ -588,12 +722,22 @@ class SiteRunner:
         ]
         now = {"site": self._settings.site, "hubs": hubs, "jobs": jobs}
         if now != self._written:
-            write_json(self._directory / JOBS, now)
+            self._written = None
+            try:
+                write_json(self._directory / JOBS, now)
+            except OSError:
+                (self._directory / STALE).touch()
+                raise
+            (self._directory / STALE).unlink(missing_ok=True)
             self._written = now
 
 
 _REASONS_FOR_HUB = {"refused": "the policy of the site does not allow it", "waiting": "it is waiting for approval at the site"}
 """What the hub learns, by the state of a job."""
+
+
+def _index(worker: str) -> int:
+    return int(worker.removeprefix("worker-"))
 
 
 def _job_id(hub: HubAddress, offer: Offer) -> str:
@@ -602,8 +746,9 @@ def _job_id(hub: HubAddress, offer: Offer) -> str:
 
 
 def _read_lines(path: Path) -> list[dict[str, Any]]:
-    try:
-        with path.open(encoding="utf-8") as file:
-            return [json.loads(line) for line in file if line.endswith("\n")]
-    except FileNotFoundError:
-        return []
+    lines = []
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        for line in file:
+            with suppress(ValueError):  # a full disk has cut it short, so nothing was sent on its basis
+                lines.append(json.loads(line))
+    return lines

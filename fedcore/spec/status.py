@@ -18,6 +18,7 @@ MESSAGE_CHARS = 1024
 COORDINATOR_EXIT_CHARS = 512
 WORKER_EXIT_CHARS = 160
 """Shorter, because there may be a thousand workers."""
+MISSING_CHARS = 512
 REFUSED = "the API server refused it: "
 """In the message of ``QuorumMet``, before the answer of the API server about a worker's pod."""
 
@@ -207,6 +208,15 @@ class SlowWorker(StatusModel):
     """Time between the worker's task and its update."""
 
 
+class MissingWorkers(StatusModel):
+    """Workers that are absent, or have yet to answer, for the same reason."""
+
+    workers: Annotated[str, Field(max_length=MISSING_CHARS)]
+    """Their names, or those of their sites."""
+    reason: Annotated[str, Field(max_length=MISSING_CHARS)]
+    """Why they are missing."""
+
+
 class ProgressStatus(StatusModel):
     """Progress that the coordinator last reported."""
 
@@ -240,6 +250,8 @@ class ProgressStatus(StatusModel):
     """The last five completed rounds."""
     slowest_workers: tuple[SlowWorker, ...] = Field((), max_length=3)
     """The three slowest workers."""
+    missing: tuple[MissingWorkers, ...] = Field((), max_length=16)
+    """Who the job is waiting for."""
     observed_time: Time | None = None
     """Time of the report."""
 

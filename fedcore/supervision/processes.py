@@ -64,21 +64,21 @@ class Process:
         self.child.send(signal.SIGKILL)
         code = self.child.wait()
         assert code is not None
-        reason, message, end = self._exit_report()
+        reason, message, end, cause = self._exit_report()
         if code < 0:  # killed, so the last line of the log is not the reason
             return Exited(self.name, 128 - code, reason, message, end)
         if self.name == COORDINATOR and not message:  # a worker's log may contain data
             message = last_line(self.log)[:_MESSAGE_CHARS]
-        return Exited(self.name, code, reason, message, end)
+        return Exited(self.name, code, reason, message, end, cause)
 
-    def _exit_report(self) -> tuple[str, str, End | None]:
+    def _exit_report(self) -> tuple[str, str, End | None, str]:
         try:
             report = json.loads(self.termination.read_text("utf-8"))
             reason, message = str(report.get("reason", "")), str(report.get("message", ""))[:_MESSAGE_CHARS]
             end = End(Phase(report["phase"]), EndReason(reason), message) if report.get("final") else None
         except (OSError, ValueError, AttributeError, KeyError):
-            return "", "", None
-        return reason, message, end
+            return "", "", None, ""
+        return reason, message, end, str(report.get("cause", ""))
 
 
 def start_process(

@@ -34,6 +34,8 @@ class Exited:
     """Message in its termination message; for a coordinator without one the last line of its log."""
     end: End | None = None
     """Result of the job in a coordinator's termination message, which exists even if the event log could not be written."""
+    cause: str = ""
+    """Name of the `fedcore.client.exit_status.Cause` in a worker's termination message."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ class Explanation:
 
 
 WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
+ASK_SITES = "ask a site that stays missing what `fedcore site jobs` shows; it returns by itself once the cause is gone"
 _COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
 _AGAIN = "then {again}"
 _IMAGE = "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart)"
@@ -212,6 +213,7 @@ EXITS = {
         "check whether a network policy blocks port 8470 of the coordinator for the workers, or their DNS (the chart's value dns)",
     ),
     "crashed": Explanation("crashed", WORKER_LOGS),
+    "disk_full": Explanation("ran out of disk space", "free space on its volume, or request a larger one in workers.stateClaimTemplate"),
     "InvalidJob": Explanation("has an invalid job or option"),
     "InvalidProject": Explanation("could not use the shipped project"),
     "InstallFailed": Explanation(
@@ -229,6 +231,7 @@ EXIT_CODES = {
     2: "invalid job, which a restart cannot fix",
     3: "quorum lost",
     4: "coordinator unreachable",
+    5: "disk full",
     126: "command not executable",
     127: "command not found in the image",
     134: "aborted (SIGABRT)",

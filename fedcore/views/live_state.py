@@ -254,13 +254,14 @@ class LiveState:
         worst = sorted(self.workers.values(), key=lambda worker: (worker.state, worker.since or now, _index(worker)))
         return worst[:limit] if len(worst) > limit else sorted(worst, key=_index)
 
-    def troubles(self, now: datetime) -> Iterator[str]:
-        """Yield a sentence for each problem that blocks or slows down a running job."""
+    def troubles(self, now: datetime, *, absent: bool = True) -> Iterator[str]:
+        """Yield a sentence for each problem that blocks or slows down a running job; without ``absent``, none about missing workers."""
         if warning := self.warning(now):
             yield warning[0].upper() + warning[1:]
         for worker in self.workers.values():
             if worker.state <= WorkerState.WAITING and worker.note != _STARTING:
-                yield f"{worker.name} is missing: {worker.note}"
+                if absent:
+                    yield f"{worker.name} is missing: {worker.note}"
             elif worker.late_in is not None and worker.late_in >= self.completed:
                 yield f"{worker.name} was late in round {worker.late_in}{self._late(worker)}"
 

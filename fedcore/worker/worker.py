@@ -26,6 +26,7 @@ from fedcore.transport.errors import CaFileError
 from fedcore.transport.http import HttpClient
 from fedcore.transport.observer import Observer
 from fedcore.worker.assembly import assemble, check_job
+from fedcore.worker.diagnosis import diagnose
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 from fedcore.worker.heartbeat import HeartbeatThread
 from fedcore.worker.session import Session
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 _MODEL_GONE_SECONDS = 1.0
 _SIGNAL_SECONDS = 1.0
 """Maximum time from a signal until another thread sets ``stopping``."""
-_LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID}
+_LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
 """Exit reasons that the coordinator cannot know. Reporting them saves it from waiting for three missed heartbeats."""
 
 
@@ -102,6 +103,9 @@ class WorkerLoop:
         self._devices = devices
         self._announced = Abilities()
         self._options = options
+        self._applied = options
+        """The options with the settings of the site's policy."""
+        self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
         self._transport = transport or HttpClient(options.coordinator, options.ca_file, self._observer)
@@ -123,10 +127,11 @@ class WorkerLoop:
         try:
             self._work()
         except WorkerExitError as error:
-            status = error.status
+            status = diagnose(error.status, error, self._applied, loading=not self._loaded)
         except Exception as error:  # noqa: BLE001 - every exit has a reason and a termination message
             log_failure("worker_failed", error)
-            status = ExitStatus(ExitReason.CRASHED, describe_error(error), detail=str(error))
+            crashed = ExitStatus(ExitReason.CRASHED, describe_error(error), detail=str(error))
+            status = diagnose(crashed, error, self._applied, loading=not self._loaded)
         if status.reason in _LEAVES_JOB:
             message = status.fixed_message if self._options.has_demands else status.message
             self._session.leave("left" if status.reason is ExitReason.LEFT else f"{status.reason}: {message}")
@@ -177,12 +182,13 @@ class WorkerLoop:
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
         welcome = self._session.register(Abilities())
         policy.check_job(welcome)
-        options = policy.options(self._options)
+        options = self._applied = policy.options(self._options)
         check_job(welcome, options, relay=self._devices is not None)
         with self._heartbeat.activity(None):
             client, self._protection, self._baselines = assemble(
                 trainer, welcome, options, policy.rounded, self._heartbeat, self._stopping, policy.code_sha256
             )
+        self._loaded = True
         self._announce(client)
         return client
 

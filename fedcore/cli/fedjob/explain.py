@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.cli.fedjob.pods import COORDINATOR
 from fedcore.cli.fedjob.snapshot import OPERATOR
+from fedcore.protocol.progress import Missing
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import REFUSED
 from fedcore.text import count, first_names
@@ -181,7 +182,7 @@ _SILENT_SECONDS = 60
 def explain(snapshot: Snapshot, now: datetime) -> str:
     """Return a paragraph about the state of the job, and one about what to do, if there is anything to do."""
     text = Sentences()
-    for part in (_standing(snapshot, now), waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
+    for part in (_standing(snapshot, now), _awaited(snapshot), waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
         for sentence, *todo in part:
             text.add(sentence, *todo)
     namespace = f"-n {snapshot.namespace}"
@@ -282,6 +283,14 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if quorum is not None and quorum.status != "True" and not is_explained:
         explanation = CONDITIONS.get(quorum.reason, _UNKNOWN)
         yield reasoned("", explanation, quorum.reason, quorum.message), explanation.do
+
+
+def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
+    """Name who the coordinator was waiting for in its last report, unless its own final message does."""
+    progress, end = snapshot.status.progress, snapshot.end
+    if progress is not None and not snapshot.suspend and (end is None or end.reason in _ENDED_WAITING):
+        sentences = [Missing(workers=one.workers, reason=one.reason).sentence for one in progress.missing]
+        yield from ((sentence,) for sentence in sentences if end is None or sentence not in end.message)
 
 
 def _reached(snapshot: Snapshot) -> str:

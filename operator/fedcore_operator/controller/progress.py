@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
-from fedcore.spec.status import BestRound, MetricValue, ProgressStatus, RecentRound, SlowWorker
+from fedcore.spec.status import MISSING_CHARS, BestRound, MetricValue, MissingWorkers, ProgressStatus, RecentRound, SlowWorker
 from fedcore.text import one_line
 
 if TYPE_CHECKING:
@@ -113,6 +113,10 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
                 seconds=_format_number(slow.get("round_trip_s")),
             )
             for slow in progress.slowest_workers
+        ),
+        missing=tuple(
+            MissingWorkers(workers=one_line(one.workers)[:MISSING_CHARS], reason=one_line(one.reason)[:MISSING_CHARS])
+            for one in progress.missing
         ),
         observed_time=poll.at,
     )

@@ -1,0 +1,51 @@
+"""Find what on the worker's own machine has made it fail: a full disk, its state directory, its data path or its installed code.
+
+Such an error can surface anywhere, also in the task, so it is recognized by the exceptions that have led to the exit.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedcore.client.exit_status import Cause, ExitReason
+from fedcore.files.sync import NO_SPACE
+from fedcore.privacy.errors import AccountingError
+from fedcore.tasks.errors import EntrypointError
+
+if TYPE_CHECKING:
+    from fedcore.client.exit_status import ExitStatus
+    from fedcore.client.options import WorkerOptions
+
+
+def diagnose(status: ExitStatus, error: BaseException, options: WorkerOptions, *, loading: bool) -> ExitStatus:
+    """Return the status of a worker that ``error`` has ended, with its cause if that is recognized.
+
+    ``loading`` says whether the task was being created. Later, which file a task fails to read may depend on its records.
+    """
+    if status.reason not in {ExitReason.CRASHED, ExitReason.INVALID}:
+        return status
+    chain = [error]
+    while (origin := chain[-1].__cause__) is not None and origin not in chain:
+        chain.append(origin)
+    failed = [one for one in chain if isinstance(one, OSError)]
+    if full := next((one for one in failed if one.errno in NO_SPACE), None):
+        message = f"{Cause.DISK_FULL} ({os.strerror(full.errno or 0)}): {status.message}"
+        return replace(status, reason=ExitReason.DISK_FULL, message=message, cause=Cause.DISK_FULL)
+    if status.cause not in {None, Cause.NO_DATA}:
+        return status
+    files = [Path(one.filename).absolute() for one in failed if isinstance(one.filename, str | Path)]
+
+    def is_in(folder: Path | None) -> bool:
+        return folder is not None and any(file.is_relative_to(folder.absolute()) for file in files)
+
+    data = options.data_dir
+    found = {
+        Cause.IMPORT: any(isinstance(one, EntrypointError) for one in chain),
+        Cause.LEDGER: bool(failed) and any(isinstance(one, AccountingError) for one in chain),
+        Cause.STATE: is_in(options.state_dir) or is_in(options.site_dir),
+        Cause.DATA: data is not None and (not os.access(data, os.R_OK) or (loading and is_in(data))),
+    }
+    return replace(status, cause=next((cause for cause, applies in found.items() if applies), status.cause))
