@@ -16,6 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import psutil
+
 from bench.figures import cpu_seconds
 from fedcore.local.credentials import RunCredentials
 from fedcore.protocol.events import CheckpointWritten, Event, Listening, RoundOpened, RunFinished, parse_event
@@ -121,7 +123,9 @@ class CoordinatorProcess:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of coordinator and workers."""
-        return cpu_seconds([self.process.pid, *(worker.pid for worker in self.workers)])
+        watchdogs = {worker.pid for worker in self.workers}
+        watched = [process.pid for process in psutil.process_iter(["ppid"]) if process.info["ppid"] in watchdogs]
+        return cpu_seconds([self.process.pid, *watchdogs, *watched])
 
     def look(self) -> None:
         """Update the peak memory."""

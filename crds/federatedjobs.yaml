@@ -130,6 +130,13 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 512
+                  stallSeconds:
+                    description: 'Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
+
+                      If unset, ten times the worker''s longest earlier training and at least 60 s, or a day for its first. It may be changed at any time.'
+                    type: integer
+                    minimum: 1
+                    maximum: 31536000
                 x-kubernetes-validations:
                 - message: set exactly one of entrypoint and script
                   rule: has(self.entrypoint) != has(self.script)
@@ -1632,8 +1639,6 @@ spec:
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
         - message: spec.seed is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.seed == oldSelf.spec.seed)'
-        - message: spec.task is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (self.spec.task == oldSelf.spec.task)'
         - message: spec.strategy is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.strategy) == has(oldSelf.spec.strategy) && (!has(self.spec.strategy) || self.spec.strategy == oldSelf.spec.strategy))'
         - message: spec.workload is immutable once the job has started
@@ -1646,6 +1651,14 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
         - message: spec.privacy is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
+        - message: spec.task.entrypoint is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.entrypoint) == has(oldSelf.spec.task.entrypoint) && (!has(self.spec.task.entrypoint) || self.spec.task.entrypoint == oldSelf.spec.task.entrypoint))'
+        - message: spec.task.script is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.script) == has(oldSelf.spec.task.script) && (!has(self.spec.task.script) || self.spec.task.script == oldSelf.spec.task.script))'
+        - message: spec.task.parameters is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.parameters) == has(oldSelf.spec.task.parameters) && (!has(self.spec.task.parameters) || self.spec.task.parameters == oldSelf.spec.task.parameters))'
+        - message: spec.task.initialWeights is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.initialWeights) == has(oldSelf.spec.task.initialWeights) && (!has(self.spec.task.initialWeights) || self.spec.task.initialWeights == oldSelf.spec.task.initialWeights))'
         - message: spec.coordinator.checkpoint is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'
         - message: spec.workers.stateClaimTemplate is immutable once the job has started

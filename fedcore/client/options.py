@@ -46,7 +46,18 @@ class WorkerOptions(ProcessOptions):
     VARIABLES: ClassVar[dict[str, str]] = {"data_dir": "FEDCORE_DATA"}
     FLAGS: ClassVar[dict[str, str]] = {"data_dir": "--data"}
     INTERNAL: ClassVar[frozenset[str]] = frozenset(
-        {"ready_file", "ready_grace_seconds", "termination_file", "lifeline_fd", "job_id", "columns", "person", "min_count", "regression"}
+        {
+            "ready_file",
+            "ready_grace_seconds",
+            "termination_file",
+            "lifeline_fd",
+            "job_id",
+            "columns",
+            "person",
+            "min_count",
+            "regression",
+            "temporary_state",
+        }
     )
 
     coordinator: Annotated[str, AfterValidator(check_url)]
@@ -107,6 +118,8 @@ class WorkerOptions(ProcessOptions):
     """Directory that preserves the task's state across restarts, in a subfolder named after the worker. Use one per job. Without it, the
     state is lost when the process exits.
     """
+    temporary_state: bool = False
+    """Whether the state directory is a temporary one, which outlives only restarts after a stall."""
     model_file: Path | None = None
     """Write the final model to this file when the job has ended."""
     site_dir: Path | None = None

@@ -36,8 +36,9 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
     WorkerExitError
         The folder cannot be used, another process does not release it, or the worker was asked to stop meanwhile.
     """
-    if options.state_dir is None:
+    if options.state_dir is None or options.temporary_state:
         log_event("state_not_kept", message="without --state-dir, what the task keeps in state_dir is lost when this process ends")
+    if options.state_dir is None:
         return temporary_state_dir()
     path = options.state_dir.absolute() / options.display_name
     try:

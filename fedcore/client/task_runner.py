@@ -27,6 +27,7 @@ from fedcore.protocol.strategy import DECLINED
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import DeclinedError, EntrypointError, InvalidParameterError, NotPrivateError, TaskSetupError, describe_error
 from fedcore.tasks.methods import call_method, list_methods
+from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import is_script
 from fedcore.tasks.seeds import seeded
 from fedcore.tasks.task import Context, RegressionLimits, StatisticsPolicy, Work, creating_task
@@ -62,7 +63,8 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
 
 def budget_options(options: WorkerOptions) -> BudgetOptions:
     """Return where a worker records its privacy spending: in the dataset's ledger, or else in one of its own or of its site."""
-    own = None if options.state_dir is None else options.state_dir / f"{options.site or options.display_name}.ledger"
+    lasting = None if options.temporary_state else options.state_dir
+    own = None if lasting is None else lasting / f"{options.site or options.display_name}.ledger"
     return BudgetOptions(
         ledger=options.privacy_ledger or own,
         epsilon_ceiling=options.epsilon_ceiling,
@@ -255,6 +257,7 @@ class TaskRunner:
         def report(done: float) -> None:
             activity.done = min(max(float(done), 0.0), 1.0)
             slowdown.wait()
+            report_progress()
 
         began = time.monotonic()
         work = Work(epochs, order.seed, order.round, superseded, report, private, extra=extra, config=config)
@@ -329,6 +332,7 @@ class TaskRunner:
         """Stop the worker with a reason if user code raises. The reason omits the error text, which may contain data."""
         try:
             yield
+            report_progress()  # one order may be many calls: for simulated clients, for a baseline, or to evaluate and then train
         except InvalidParameterError as error:
             message = describe_error(error)
             if error.name in self._parameters:  # the name and value appear in the job, so the coordinator already knows them

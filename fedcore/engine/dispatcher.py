@@ -221,6 +221,8 @@ class Dispatcher:
         order = None if parked is None else self._send_order(worker, now)
         if parked is None or order is None:
             return
+        if order.work is not None and (stall_seconds := self._state.spec.task.stall_seconds) is not None:
+            order = order.model_copy(update={"stall_seconds": stall_seconds})
         for feature in features_for(self.features, self._state, worker.index):
             order = feature.on_order(worker, order)
         self.sessions.polls.take(worker.session, PollKind.TASK)

@@ -234,6 +234,7 @@ class Engine(Driver):
         """Apply the fields that may change while the job runs. Fields that define its result stay the same."""
         old, before = self.spec, self.size
         kept = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
+        kept["task"] = old.task.model_copy(update={"stall_seconds": spec.task.stall_seconds})
         spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
         if old.workers.evaluators or spec.workers.evaluators:  # their indexes are the highest
             sizes = {"replicas": old.workers.replicas, "evaluators": old.workers.evaluators}

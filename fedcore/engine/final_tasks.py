@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from fedcore.engine.answers import DeclinedAnswer, DeferredAnswer
 from fedcore.engine.feature import evaluation_of, features_for
 from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.sessions import STALLED
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
 from fedcore.protocol.events import FinishFailed
@@ -137,7 +138,9 @@ class FinalTasks:
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
             return state.rejoin_until  # after a restart, that is unknown until a worker has registered
         loading = worker.silent_at if worker is not None and worker.preparing else -math.inf
-        if self._kind is TaskKind.EVALUATE:  # a restart must not remove a worker's validation data from the final metrics
+        has_stalled = self._sessions.left.get(index, "").startswith(STALLED)
+        # A restart must not remove a worker's validation data from the final metrics.
+        if self._kind is TaskKind.EVALUATE and not has_stalled:
             return max(state.rejoin_until, loading if worker is not None and (worker.attempt > 1 or not worker.trains) else -math.inf)
         return max(state.rejoin_until, loading, self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS)
 

@@ -27,6 +27,8 @@ RETIRED = "Retired"
 """Reason in the stop order of a worker that was removed by scaling down."""
 SITE_REMOVED = "its site is suspended, or was removed from the job"
 """Reason of the event when a worker's site has lost its slot."""
+STALLED = "stalled"
+"""Start of the reason of the event when a worker's process was replaced because its task made no progress."""
 SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 
 
@@ -67,6 +69,8 @@ class Sessions:
         # An earlier worker that is now outvoted is removed. It registers again, and is refused.
         for other in [w for w in state.members.registered() if worker.fingerprint and w.fingerprint not in {"", worker.fingerprint}]:
             self.remove(other, "its fingerprint differs from that of most workers", now)
+        if hello.stalled:
+            self._note_left(worker, f"{STALLED}: {hello.stalled}, and is being restarted", now)
         if not worker.preparing:
             self._admit(worker, decided.kind)
         welcome = make_welcome(state.spec, state.run_id, worker)
@@ -105,6 +109,9 @@ class Sessions:
         """End the session of a worker."""
         self._release(worker.session)
         self._state.members.remove(worker)
+        self._note_left(worker, reason, now)
+
+    def _note_left(self, worker: Worker, reason: str, now: float) -> None:
         self.lost_at[worker.index], self.left[worker.index] = now, reason
         self._state.record(WorkerLeft(worker=worker.name, reason=reason))
 

@@ -169,6 +169,8 @@ class Hello(Message):
     """Whether the worker trains as `Welcome.privacy` says. A job that has such a plan refuses other workers."""
     sum_format: int = 1
     """The version of secure aggregation that the worker implements (`fedcore.protocol.cohort.SUM_FORMAT`)."""
+    stalled: str | None = Field(None, max_length=MAX_REASON_CHARS)
+    """Set in the first registration of a process that replaces one whose task had stalled: what made no progress."""
 
 
 Compression: TypeAlias = Literal["bfloat16", "int8"]
@@ -422,6 +424,8 @@ class TaskOrder(Message):
     The worker commits or discards its client state accordingly. None: assume that all updates of earlier rounds have counted."""
     max_samples: int | None = Field(None, ge=1)
     """For train: the maximum weight of one client's update in this round, if ``aggregation.maxShare`` sets one."""
+    stall_seconds: int | None = Field(None, ge=1, lt=2**31)
+    """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are needed, so the tensors may be empty."""
     baseline: BaselineOrder | None = None

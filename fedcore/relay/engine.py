@@ -93,6 +93,7 @@ class RelayEngine(Driver):
         work = order.work or WorkOrder(epochs=1.0, deadline_seconds=self.spec.quorum.round_timeout_seconds)
         self._order, state.closed, state.time_limit = order, None, max(int(work.deadline_seconds * _TIME_SHARE), 1)
         state.needed = range(devices) if needs_all else None
+        state.spec = self.spec.model_copy(update={"task": self.spec.task.model_copy(update={"stall_seconds": order.stall_seconds})})
         if model is None:
             dispatcher.initialization.begin(now, layout_only=order.layout_only)
             return dispatcher.run(self._advance, now)

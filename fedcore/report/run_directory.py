@@ -414,7 +414,8 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
 
 def _defining(job: FederatedJob, part: str) -> object:
     value = getattr(job.spec, part)
-    return value.model_dump(exclude={"timeout_seconds"}) if part == "strategy" and value is not None else value
+    limits = {"strategy": {"timeout_seconds"}, "task": {"stall_seconds"}}
+    return value.model_dump(exclude=limits[part]) if part in limits and value is not None else value
 
 
 _PRIVATE = ".local"

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
@@ -17,12 +20,14 @@ from fedcore.scripts.messages import Command, Description, Reply, ScriptJob, Sna
 from fedcore.scripts.pace import ROUNDING, Pace
 from fedcore.scripts.state import ClientState, is_loader, is_torch, wrap_model
 from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.progress import on_progress
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from multiprocessing.connection import Connection
 
+_REPORT_SECONDS = 0.1
 _SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args, and pass the DataLoader to fedcore.epochs"
 
 
@@ -152,7 +157,9 @@ class Loop:
         self.fraction = 1.0
         """The part of the current epoch to train, above 0 and at most 1."""
         self.running = False
+        self._owner, self._reported_at = (os.getpid(), threading.get_ident()), -math.inf
         _process.loop = self
+        on_progress(self._report_alive)
 
     def __iter__(self) -> Iterator[int]:
         model, self.running = self._model, True
@@ -186,8 +193,16 @@ class Loop:
             self._wanted = self._connection.recv()[0] is not Command.STOP
         return self._wanted
 
+    def _report_alive(self) -> None:
+        """Pass progress on to the worker. Only the loop's own thread may use the connection."""
+        now = time.monotonic()
+        if self.running and now - self._reported_at >= _REPORT_SECONDS and self._owner == (os.getpid(), threading.get_ident()):
+            self._reported_at = now
+            self._connection.send((Reply.PROGRESS, None))
+
     def log(self, *, samples: int | None = None, **metrics: Any) -> None:
-        """Record the number of training samples, and metrics that are not None."""
+        """Record the number of training samples, and metrics that are not None. This counts as progress."""
+        self._report_alive()
         if samples is not None:
             self._samples = int(samples)
         for name, value in metrics.items():

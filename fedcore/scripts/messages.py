@@ -45,7 +45,7 @@ class Reply(Enum):
     """From the script, with one value."""
 
     DONE = auto()
-    PROGRESS = auto()  # the fraction of the current epoch that is done
+    PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
     FAILED = auto()  # the message and detail of a `TaskSetupError`
     ENDED = auto()  # the script has run to its end
 

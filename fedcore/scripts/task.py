@@ -25,6 +25,7 @@ import numpy as np
 from fedcore.process.log import log_event
 from fedcore.scripts.messages import JOB_VARIABLE, Command, Description, Reply, ScriptJob, Snapshot
 from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
+from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
 from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
 
@@ -209,6 +210,8 @@ class _Script:
                     raise TaskSetupError(f"{self._name} {if_ended}")
                 if reply is not Reply.PROGRESS:
                     replies[connection] = value
+                elif value is None:
+                    report_progress()
                 elif connection is self._connections[0]:
                     report(value)
             if can_stop and superseded():

@@ -211,6 +211,10 @@ class TaskSpec(Model):
     """Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If
     unset, a worker initializes the model.
     """
+    stall_seconds: int | None = Field(None, ge=1, le=_YEAR)
+    """Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
+    If unset, ten times the worker's longest earlier training and at least 60 s, or a day for its first. It may be changed at any time.
+    """
 
     @property
     def worker_entrypoint(self) -> str:
@@ -918,7 +922,8 @@ _NOT_STARTED = "!has(oldSelf.?status.startTime)"
 _NOT_ACCEPTED = "has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == 'Accepted' && one.status == 'False')"
 """An entry that made a running job invalid may be removed again."""
 _IMMUTABLE = (
-    *(f"spec.{part}" for part in DEFINING_PARTS),
+    *(f"spec.{part}" for part in DEFINING_PARTS if part != "task"),
+    *(f"spec.task.{to_camel(name)}" for name in TaskSpec.model_fields if name != "stall_seconds"),
     "spec.coordinator.checkpoint",
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
@@ -929,7 +934,7 @@ _HAS_ENDED = "has(oldSelf.status.completionTime)"
 _FIXED_WHILE_RUNNING = ("spec.project", "spec.coordinator", "spec.workers.image", "spec.workers.template")
 """They may change between the end of a job and its continuation, because they may hold the cause of a failure."""
 
-_ALWAYS_SET = {f"spec.{part}" for part in ("seed", "task", "workload", "aggregation", "transport", "coordinator", "security")}
+_ALWAYS_SET = {f"spec.{part}" for part in ("seed", "workload", "aggregation", "transport", "coordinator", "security")}
 """They are required, or the API server fills in their defaults."""
 
 

@@ -24,6 +24,7 @@
 `from_state`            for a training loop of your own: returns the tensors of a PyTorch module as arrays
 `to_state`              the inverse: copies arrays to the tensors of a module
 `Batches`               indices of the samples in each batch, in an order that depends on a seed
+`report_progress`       keeps a long training or evaluation from being restarted as stalled
 `Parameters`            reads ``spec.task.parameters`` with types and bounds
 `InvalidParameterError` raised for a parameter that the task does not accept
 `checked_by`            adds a check to run before anything starts, in ``fedcore validate`` and ``fedcore run``
@@ -49,6 +50,7 @@ from fedcore.tasks.methods import client_method
 from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.partition import Partition, evaluation_share, parse_partition, partition_by_column
 from fedcore.tasks.private_steps import PrivateSteps
+from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import (
     Context,
     Evaluated,
@@ -96,6 +98,7 @@ __all__ = [
     "parse_partition",
     "partition_by_column",
     "read_table",
+    "report_progress",
     "site_table",
     "to_state",
 ]

@@ -255,7 +255,7 @@ class Work:
     superseded: Callable[[], bool] = lambda: False
     """Call it after every batch. If it returns true, return immediately: the result will not be used."""
     report: Callable[[float], None] = lambda _done: None
-    """Call it after every batch with the fraction of the work that is done, 0 to 1."""
+    """Call it after every batch with the fraction of the work that is done, 0 to 1. Each call restarts ``task.stallSeconds``."""
     private: PrivateSteps | None = None
     """With ``spec.privacy``: the batches, clipping and noise for this round. They replace ``epochs``."""
     extra: Weights = field(default_factory=dict)

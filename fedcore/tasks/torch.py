@@ -28,6 +28,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, TensorDataset, 
 from fedcore.process.log import log_event
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError, describe_error
+from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
 from fedcore.tasks.torch_metrics import BatchMetrics, MetricsOption
 from fedcore.tasks.torch_precision import MasterWeights
@@ -441,6 +442,7 @@ class TorchTask:
             )
         for indices, batch in zip(batches, loaded, strict=True):
             yield len(indices), _to_device(batch, self._device)
+            report_progress()
 
 
 @cache

@@ -6,7 +6,7 @@ import base64
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from urllib.parse import unquote, urlsplit
-from urllib.request import getproxies, proxy_bypass
+from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]  # not in the stubs
 
 from fedcore.process.options import is_loopback
 
@@ -37,11 +37,11 @@ def find_proxy(url: str) -> Proxy | None:
     """
     target = urlsplit(url)
     host = target.hostname or ""
-    proxies = getproxies()
+    proxies = getproxies_environment()  # not the settings of macOS, whose library crashes in a fork
     address = proxies.get(target.scheme)
     if address is None or is_loopback(host) or host.endswith(_IN_CLUSTER):
         return None
-    if proxy_bypass(target.netloc, proxies) or _is_within(host, proxies.get("no", "")):
+    if proxy_bypass_environment(target.netloc, proxies) or _is_within(host, proxies.get("no", "")):
         return None
     parts = urlsplit(address if "://" in address else f"http://{address}")
     if parts.scheme != "http" or not parts.hostname:

@@ -11,19 +11,31 @@ from fedcore.process.log import log_event
 from fedcore.transport.observer import Observer
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
+from fedcore.worker.watchdog import run_watched
 
 if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.assembly import Devices
+    from fedcore.worker.stalls import StallTimer
 
 
 def run(options: WorkerOptions, devices: Devices | None = None) -> int:
-    """Run one worker to its end and return the exit code. Call it once, from the main thread of the process."""
+    """Run one worker to its end and return the exit code. Call it once, from the main thread of the process.
+
+    Unless the worker is a relay, which does not train, this forks, and returns in both processes (`fedcore.worker.watchdog`).
+    """
+    return run_watched(options, _work) if devices is None else _work(options, None, devices)
+
+
+def _work(options: WorkerOptions, timer: StallTimer | None, devices: Devices | None = None) -> int:
     signals = SignalHandler(options.drain_seconds)
-    signals.install(options.lifeline_fd)
+    signals.install(options.lifeline_fd, watched=timer is not None)
     limit_threads(os.environ)
     with importing():
+        from fedcore.tasks.progress import on_progress
         from fedcore.worker.worker import WorkerLoop
+    if timer is not None:
+        on_progress(timer.progress)
     observer = Observer()
     if options.metrics_port is not None:
         from fedcore.worker.metrics import WorkerMetrics
@@ -36,7 +48,7 @@ def run(options: WorkerOptions, devices: Devices | None = None) -> int:
             return _end(options, ExitStatus(ExitReason.INVALID, message))
     ready = ReadinessFile(options.ready_file, options.ready_grace_seconds)
     ready.remove()
-    worker = WorkerLoop(options, signals, ready, observer, devices)
+    worker = WorkerLoop(options, signals, ready, observer, devices, timer=timer)
 
     def give_up() -> None:
         worker.leave()

@@ -83,17 +83,25 @@ class Session:
         Is refreshed by every answer.
     observer : Observer, optional
         Is told about the session and the requests.
+    instance : str, optional
+        See `Hello.instance`. By default, a random one.
     """
 
     def __init__(
-        self, options: WorkerOptions, client: HttpClient, stopping: threading.Event, ready: ReadinessFile, observer: Observer | None = None
+        self,
+        options: WorkerOptions,
+        client: HttpClient,
+        stopping: threading.Event,
+        ready: ReadinessFile,
+        observer: Observer | None = None,
+        instance: str = "",
     ) -> None:
         self._observer = observer or Observer()
         self._options = options
         self._client = client
         self._stopping = stopping
         self._ready = ready
-        self._instance = uuid.uuid4().hex
+        self._instance = instance or uuid.uuid4().hex
         self._abilities = Abilities()
         self._welcome: Welcome | None = None
         self._breach: ExitStatus | None = None
@@ -125,11 +133,11 @@ class Session:
 
     # -- calls, in the order in which a worker makes them ----------------------------------------------------------------------------------
 
-    def register(self, abilities: Abilities) -> Welcome:
-        """Register, or register again with other abilities."""
+    def register(self, abilities: Abilities, stalled: str = "") -> Welcome:
+        """Register, or register again with other abilities. For ``stalled``, see `Hello.stalled`."""
         with self._registering:
             self._abilities = abilities
-            return self._register()
+            return self._register(stalled)
 
     def renew(self, lost: str) -> None:
         """Register again, unless another thread has already replaced the ``lost`` session."""
@@ -232,8 +240,8 @@ class Session:
 
     # -- registration ----------------------------------------------------------------------------------------------------------------------
 
-    def _register(self) -> Welcome:
-        hello = self._hello()
+    def _register(self, stalled: str = "") -> Welcome:
+        hello = self._hello().model_copy(update={"stalled": stalled or None})
 
         def attempt() -> Welcome:
             proof = {"token": prove_site(self._options, self._client)} if self._options.site else {}

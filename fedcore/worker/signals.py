@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-_EXIT_KILLED = 143
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+EXIT_KILLED = 143
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class SignalHandler:
@@ -51,22 +51,25 @@ class SignalHandler:
         """Set the function to call before the process is ended because it did not drain in time."""
         self._on_overdue = action
 
-    def install(self, lifeline_fd: int | None) -> None:
+    def install(self, lifeline_fd: int | None, *, watched: bool = False) -> None:
         """Handle the signals of this process from now on; call it once, from the main thread.
 
         Parameters
         ----------
         lifeline_fd : int or None
             Read end of a pipe to the process that started this one. When the pipe closes, this process ends at once.
+        watched : bool
+            Whether a watchdog passes signals on. Only it can count them, because Ctrl-C and systemd send one to both processes.
         """
         reading, writing = os.pipe()
         os.set_blocking(writing, False)
-        for number in _SIGNALS:
+        for number in STOP_SIGNALS:
             signal.signal(number, _ignore)
         signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         # A process forked by the task, such as a data loader, must react to its own signals, and not pass them on to this one.
         os.register_at_fork(after_in_child=_restore_signals)
-        threading.Thread(target=self._watch, args=(reading, lifeline_fd), name="signals", daemon=True).start()
+        threading.Thread(target=self._watch, args=(reading, lifeline_fd, watched), name="signals", daemon=True).start()
 
     def stop(self, signal_name: str) -> None:
         """Ask the worker to stop."""
@@ -75,7 +78,7 @@ class SignalHandler:
         for action in self._on_stop:
             action()
 
-    def _watch(self, signals: int, lifeline: int | None) -> None:
+    def _watch(self, signals: int, lifeline: int | None, ignores_repeats: bool) -> None:  # noqa: FBT001 - a thread's arguments
         watched = select.poll()
         for descriptor in (signals, lifeline):
             if descriptor is not None:
@@ -85,13 +88,13 @@ class SignalHandler:
             timeout = None if deadline is None else max(0.0, deadline - time.monotonic()) * 1000
             ready = [descriptor for descriptor, _ in watched.poll(timeout)]
             if lifeline in ready and not os.read(lifeline, 4096):
-                os._exit(_EXIT_KILLED)
+                os._exit(EXIT_KILLED)
             numbers = os.read(signals, 64) if signals in ready else b""
             for number in numbers:
-                if number not in _SIGNALS:
+                if number not in STOP_SIGNALS or (deadline is not None and ignores_repeats):
                     continue
                 if deadline is not None:
-                    os._exit(_EXIT_KILLED)
+                    os._exit(EXIT_KILLED)
                 deadline = time.monotonic() + self._drain_seconds
                 self.stop(signal.Signals(number).name)
             if deadline is not None and time.monotonic() >= deadline:
@@ -107,7 +110,7 @@ def _ignore(_number: int, _frame: object) -> None:
 def _restore_signals() -> None:
     try:
         signal.set_wakeup_fd(-1)
-        for number in _SIGNALS:
+        for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
     except ValueError:
         pass  # forked from a thread other than the main one, which cannot set handlers

@@ -30,6 +30,7 @@ from fedcore.worker.diagnosis import diagnose
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 from fedcore.worker.heartbeat import HeartbeatThread
 from fedcore.worker.session import Session
+from fedcore.worker.stalls import StallTimer
 from fedcore.worker.versions import Versions
 
 if TYPE_CHECKING:
@@ -87,6 +88,8 @@ class WorkerLoop:
         Sends the requests. By default, HTTP to ``options.coordinator``.
     heartbeat : callable (Session) -> HeartbeatThread
         Creates the sender of heartbeats.
+    timer : StallTimer, optional
+        Is told when a training or evaluation begins and ends. By default, nobody watches them.
     """
 
     def __init__(
@@ -99,7 +102,9 @@ class WorkerLoop:
         *,
         transport: HttpClient | None = None,
         heartbeat: Callable[[Session], HeartbeatThread] = HeartbeatThread,
+        timer: StallTimer | None = None,
     ) -> None:
+        self._timer = timer or StallTimer()
         self._devices = devices
         self._announced = Abilities()
         self._options = options
@@ -109,7 +114,7 @@ class WorkerLoop:
         self._stopping = signals.stopping
         self._observer = observer or Observer()
         self._transport = transport or HttpClient(options.coordinator, options.ca_file, self._observer)
-        self._session = Session(options, self._transport, signals.stopping, ready, self._observer)
+        self._session = Session(options, self._transport, signals.stopping, ready, self._observer, self._timer.instance)
         self._versions = Versions(self._session)
         self._heartbeat = heartbeat(self._session)
         self._protection = Protection()
@@ -180,7 +185,8 @@ class WorkerLoop:
         policy.record_outputs()
         trainer = self._devices or import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
-        welcome = self._session.register(Abilities())
+        stalled = self._timer.stalled and ("its task made no progress for too long" if self._options.has_demands else self._timer.stalled)
+        welcome = self._session.register(Abilities(), stalled)
         policy.check_job(welcome)
         options = self._applied = policy.options(self._options)
         check_job(welcome, options, relay=self._devices is not None)
@@ -245,7 +251,8 @@ class WorkerLoop:
             elif order.kind is TaskKind.TRAIN:
                 contribution = None if activity.superseded.is_set() else self._train(order, client, model, activity)
             elif order.kind is TaskKind.EVALUATE:
-                contribution = Contribution(client.evaluate(order, model))
+                with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+                    contribution = Contribution(client.evaluate(order, model))
             else:
                 contribution = self._finish(order, client, model, activity)
         if self._stopping.is_set():
@@ -263,7 +270,9 @@ class WorkerLoop:
             report: UpdateReport | None = client.finish(order, model)
         else:
             start = WeightsFile(self._session.download(order.baseline.start))
-            report = self._baselines.compare(order, client.finish(order, model.copy()), start, model, activity)
+            finished = client.finish(order, model.copy())
+            with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
+                report = self._baselines.compare(order, finished, start, model, activity)
         self._finished = None if report is None else _Answered(order, Contribution(report))
         return None if self._finished is None else self._finished.contribution
 
@@ -295,8 +304,10 @@ class WorkerLoop:
 
     def _train(self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, activity: Activity) -> Contribution | None:
         request = self._read_request(order, model)
+        action = "training" if request is None or request.call.method == "train" else f"{request.call.method}()"
         try:
-            contribution = client.train(order, model if request is None else request.blank_reply(), activity, request)
+            with self._timer.watching(action, order.stall_seconds, activity.superseded):
+                contribution = client.train(order, model if request is None else request.blank_reply(), activity, request)
         except WorkerExitError as error:
             if isinstance(error.__cause__, SystemExit) and self._stopping.wait(_SIGNAL_SECONDS):
                 return None  # Lightning's trainer turns a signal into SystemExit

@@ -177,7 +177,7 @@ def test_large_updates_through_the_gateway(cluster, outside):
 def halted_in_upload(site, audit, number):
     """Hold the worker of a site still when it has sent a part of its 300 MB for a round, and yield its process."""
     wait_until(f"the update of round {number}", lambda: audit.exists() and f'"round": {number},' in audit.read_text(), seconds=600)
-    (worker,) = psutil.Process(site.pid).children()
+    _watchdog, worker = psutil.Process(site.pid).children(recursive=True)
     began = worker.io_counters().write_chars
     wait_until("a part of it", lambda: worker.io_counters().write_chars - began > 20e6)
     worker.suspend()

@@ -387,7 +387,9 @@ def test_a_quorum_of_two_organisations_is_no_sum(bottle):
     for index in range(8):
         job.work(index)
     job.bottle.wait(7)
-    assert job.bottle.engine.end.message.endswith("8 updates in; secure aggregation needs 7 workers of 3 organizations, and lacks worker-8")
+    assert job.bottle.engine.end.message.endswith(
+        "8 updates in; secure aggregation needs 7 workers of 3 organizations, and lacks worker-8. Missing c: it is still training"
+    )
 
 
 @pytest.mark.parametrize(("evaluating", "means"), [(range(5), [40 / 15] * 3), ([0, 2, 4], [26 / 9] * 3), ([1, 2], [])])
@@ -443,3 +445,13 @@ def test_a_job_ends_at_once_when_its_third_organisation_is_gone(bottle):
     job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites})
     job.bottle.send(msg.GiveUpWorker(8, "it has no data", EndReason.NON_RETRYABLE_EXIT))
     assert job.bottle.engine.end.message == "1 of 9 workers have failed for good, but secure aggregation needs them: it has no data"
+
+
+def test_each_step_names_the_member_that_it_is_waiting_for(bottle):
+    job, named = Masked(bottle, 3, 100), []
+    for _ in range(5):
+        job.work(0), job.work(2)
+        named += [(one.workers, one.reason.removeprefix("secure aggregation is waiting for ")) for one in job.bottle.engine.missing]
+        job.work(1)
+    steps = ["its encrypted shares", "its masked update", "its signature of the list of members", "its shares for unmasking the sum"]
+    assert named == [("worker-1", reason) for reason in ["it is still training", *steps]]

@@ -3,14 +3,17 @@
 import hashlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import textwrap
 import xmlrpc.client
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from fedcore.auth.keys import Challenger, create_site_key, public_text, read_site_key
@@ -379,3 +382,38 @@ def test_the_owner_of_a_key_and_the_organiser_learn_that_somebody_else_uses_it(s
     until(lambda: "another live process" in (tmp_path / "thief.log").read_text())
     until(lambda: "key_used_elsewhere" in (tmp_path / "hospital.log").read_text())
     assert audit(tmp_path, "contested")
+
+
+@pytest.mark.linux
+@pytest.mark.long
+def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tmp_path):
+    study.restart(study.job.replace("rounds: 3", "rounds: 1000"), resume=False)
+    hospital = psutil.Process(study.site("hospital").pid)
+    study.site("bank", "once")
+
+    def why():
+        return " ".join(study.fedcore("why", "run").stdout.split())
+
+    until(lambda: study.coordinator.events("site_reported"))
+    assert "Missing bank: it is waiting for approval at the site." in why()
+    study.fedcore("site", "approve", "study", "--yes", "--state-dir", "bank")
+    until(lambda: study.coordinator.events("round_closed"))
+
+    def limit_files(size):
+        for process in [hospital, *hospital.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                process.rlimit(psutil.RLIMIT_FSIZE, (size, psutil.RLIM_INFINITY))
+
+    limit_files((tmp_path / "hospital.jsonl").stat().st_size + 10)
+    until(lambda: study.coordinator.events("worker_left"))
+    limit_files(0)
+    until(lambda: study.coordinator.events("site_reported")[-1]["reason"] == "its disk is full")
+    assert "Missing hospital: its disk is full." in why()
+    shown = study.fedcore("site", "jobs", "--state-dir", "hospital").stdout
+    assert re.match(r"study: paused \(.*disk.* is full", shown)
+    closed = len(study.coordinator.events("round_closed"))
+    limit_files(psutil.RLIM_INFINITY)
+    until(lambda: len(study.coordinator.events("round_closed")) > closed + 1)
+    received = {one["round"] for one in study.coordinator.events("update") if one["worker"] == "worker-0"}
+    recorded = re.findall(r'"event": "sent".*"round": (\d+),.*}$', (tmp_path / "hospital.jsonl").read_text(), re.MULTILINE)
+    assert received <= set(map(int, recorded))

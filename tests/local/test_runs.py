@@ -13,7 +13,7 @@ def test_a_run_is_listed_explained_watched_and_stopped(runs):
     assert listed.stdout.splitlines()[1].split()[:2] == ["run", "Running"]
     told = runs.command("why", "run")
     assert told.stdout.startswith("run is running, and has completed "), told.stderr
-    assert len(runs.children()) == 4
+    assert len(runs.children()) == 7, "the coordinator, and three workers with their watchdogs"
     assert "[worker-1] " in runs.command("logs", "run", "--role", "worker", "--index", "1").stdout
     watching = runs._start("watch", "run")
     runs.wait_for(watching, "round_closed")

@@ -85,6 +85,7 @@ NOT_DRAWN = {
     "task.parameters": "they carry the traits of the task",
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,
+    "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
     "privacy.delta": "it changes only the noise, which is secret",
     **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
     "security.tls": "it encrypts connections",

@@ -41,7 +41,9 @@ def refused(check, *arguments, **more):
     with pytest.raises(WorkerExitError) as error:
         check(*arguments, **more)
     assert error.value.status.exit_code == 2
-    assert error.value.status.message == "the policy of its site does not allow what the job asks for", "the coordinator is told no more"
+    assert error.value.status.fixed_message == "the policy of its site does not allow what the job asks for", (
+        "the coordinator is told no more"
+    )
     return error.value.status.detail
 
 

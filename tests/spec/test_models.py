@@ -47,7 +47,7 @@ def test_every_default_is_the_documented_one():
         "rounds": 10,
         "suspend": False,
         "managedBy": None,
-        "task": {"entrypoint": "my.task:make", "script": None, "parameters": {}, "initialWeights": None},
+        "task": {"entrypoint": "my.task:make", "script": None, "parameters": {}, "initialWeights": None, "stallSeconds": None},
         "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None, "increment": 0.25, "quantile": 0.5},
         "evaluation": {"everyRounds": 1, **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")), "baselines": False},
         "quorum": {

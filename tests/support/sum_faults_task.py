@@ -18,18 +18,20 @@ FAULTS = [(victim, step) for victim in ("worker", "coordinator") for step in ("s
 def task(context):
     from drift_task import Drift
 
-    add_up = WorkerLoop._add_up
+    carry_out = WorkerLoop._carry_out
 
-    def strike_first(loop, order):
-        victim, step = FAULTS[order.round - 1]
-        if order.sum.step == step:
+    def strike_first(loop, order, client):
+        victim, step = FAULTS[order.round - 1] if order.sum is not None else (None, None)
+        if order.sum is not None and order.sum.step == step:
             with suppress(FileExistsError):
                 Path(__file__).with_name(f"{victim}-{step}.killed").touch(exist_ok=False)
                 own = psutil.Process()
                 (
-                    own if victim == "worker" else next(one for one in own.parent().children() if victim in " ".join(one.cmdline()).split())
+                    own
+                    if victim == "worker"
+                    else next(one for one in own.parent().parent().children() if victim in " ".join(one.cmdline()).split())
                 ).kill()
-        add_up(loop, order)
+        carry_out(loop, order, client)
 
-    WorkerLoop._add_up = strike_first
+    WorkerLoop._carry_out = strike_first
     return Drift(context)

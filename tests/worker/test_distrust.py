@@ -7,6 +7,7 @@ import re
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 ENOUGH_MB = 100
@@ -79,7 +80,8 @@ def test_memory_grows_with_what_arrives(server, spawn, base_mb, flood_bytes, siz
     server.add_tasks({**task, "base": {**task["base"], "bytes": str(size or task["base"]["bytes"])}})
     process = spawn("Toy")
     server.wait_for(lambda: len(server.params_of("GET")) == 3)
-    assert peak_mb(Path(f"/proc/{process.pid}/status").read_text()) < base_mb + ENOUGH_MB
+    (worker,) = psutil.Process(process.pid).children()
+    assert peak_mb(Path(f"/proc/{worker.pid}/status").read_text()) < base_mb + ENOUGH_MB
     assert "coordinator_unreachable" in "".join(line for line, _ in zip(process.stderr, range(4), strict=False))
 
 

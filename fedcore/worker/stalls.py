@@ -1,0 +1,154 @@
+"""When a training counts as stalled (``task.stallSeconds``). `fedcore.worker.watchdog` kills and restarts it then.
+
+All times are on the watchdog's clock, which stands still while the machine or the processes are suspended, and ignores the time of day.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import uuid
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedcore.files.sync import write_atomically
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+    from threading import Event
+
+FIRST_SECONDS = 86_400.0
+MIN_SECONDS = 60.0
+FACTOR = 10.0
+MAX_STEP_SECONDS = 0.5
+"""Maximum advance of the clock between two looks of the watchdog. After a longer gap, the worker has probably not been running either."""
+_MAX_KILLS = 32
+_MARGIN = 1.5
+"""A doubling is undone only if the smaller limit is this many times the longest silence of a training that has returned."""
+
+
+class StallRecord(NamedTuple):
+    """What a worker knows about one kind of its work, such as training."""
+
+    longest: float | None = None
+    """Seconds of the longest one that has returned; None before the first."""
+    kills: int = 0
+    """How often the limit is doubled."""
+
+    def limit(self, stall_seconds: int | None) -> float:
+        """Return the seconds without progress after which the next one is killed. ``stall_seconds`` is the job's setting."""
+        default = FIRST_SECONDS if self.longest is None else max(FACTOR * self.longest, MIN_SECONDS)
+        return (stall_seconds or default) * 2.0**self.kills
+
+    def killed(self) -> StallRecord:
+        """Return the record after a kill."""
+        return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
+
+    def returned(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
+        """Return the record after one has returned, with only the doublings that its longest ``silence`` has needed.
+
+        Otherwise the occasional hangs of a long study would add up to a limit of years.
+        """
+        record = StallRecord(max(self.longest or 0.0, seconds), self.kills)
+        while record.kills and record.limit(stall_seconds) / 2 > _MARGIN * silence:
+            record = record._replace(kills=record.kills - 1)
+        return record
+
+
+class _Shared(ctypes.Structure):
+    """Memory that the watchdog shares with each process of its worker. Unlike a file, it also works on a full disk."""
+
+    _fields_ = (
+        ("clock", ctypes.c_double),
+        ("progress_at", ctypes.c_double),
+        ("silence", ctypes.c_double),  # the longest time without progress in the current work
+        ("limit", ctypes.c_double),  # 0 while nothing is watched
+        ("action", ctypes.c_char * 80),
+        ("records", ctypes.c_char * 4000),  # as JSON
+    )
+
+
+class StallTimer:
+    """Measures the time since a worker's last progress. Create it before the fork; the watchdog calls `advance` and `note_kill`.
+
+    Parameters
+    ----------
+    path : Path, optional
+        File in which the records outlive the watchdog too.
+
+    Attributes
+    ----------
+    instance : str
+        Identifies the worker to the coordinator. A restarted process has the same one, so it replaces its predecessor at once.
+    stalled : str
+        What the previous process was killed for, if there was one.
+    """
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._shared = _Shared.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Shared)))
+        self._path = path
+        self._saved = b""
+        self.instance = uuid.uuid4().hex
+        self.stalled = ""
+        with suppress(OSError, ValueError, TypeError, AttributeError, LookupError):  # without them, the next training counts as the first
+            stored = {} if path is None else json.loads(path.read_bytes())
+            records = {name: StallRecord(None if one[0] is None else float(one[0]), int(one[1])) for name, one in stored.items()}
+            self._saved = self._shared.records = json.dumps(records).encode()
+
+    @property
+    def _records(self) -> dict[str, StallRecord]:
+        return {name: StallRecord(*values) for name, values in json.loads(self._shared.records or b"{}").items()}
+
+    def _keep(self, action: str, record: StallRecord) -> None:
+        self._shared.records = json.dumps({**self._records, action: record}).encode()
+
+    # -- in the worker ---------------------------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def watching(self, action: str, stall_seconds: int | None, superseded: Event) -> Iterator[None]:
+        """Have the process restarted if the block stalls. Each ``action``, such as ``training``, has its own record."""
+        shared, record = self._shared, self._records.get(action, StallRecord())
+        self._save()
+        began = shared.progress_at = shared.clock
+        shared.action, shared.silence = action.encode(), 0.0
+        shared.limit = record.limit(stall_seconds)
+        try:
+            yield
+        finally:
+            shared.limit = 0.0
+        self.progress()
+        if not superseded.is_set():  # otherwise it may have been cut short
+            self._keep(action, record.returned(round(shared.clock - began, 1), shared.silence, stall_seconds))
+            self._save()
+
+    def progress(self) -> None:
+        """Restart the time limit."""
+        shared = self._shared
+        now = shared.clock
+        if now != shared.progress_at:
+            shared.silence, shared.progress_at = max(shared.silence, now - shared.progress_at), now
+
+    def _save(self) -> None:
+        if self._path is not None and (records := self._shared.records) != self._saved:
+            with suppress(OSError):  # the next call tries again
+                write_atomically(self._path, records, mode=0o600)
+                self._saved = records
+
+    # -- in the watchdog -------------------------------------------------------------------------------------------------------------------
+
+    def advance(self, seconds: float) -> str:
+        """Let time pass. Return what has stalled, or an empty string."""
+        shared = self._shared
+        shared.clock += min(seconds, MAX_STEP_SECONDS)
+        limit = shared.limit
+        if not limit or shared.clock - shared.progress_at <= limit + MAX_STEP_SECONDS:  # the worker has read the clock up to a step late
+            return ""
+        return f"its {shared.action.decode()} made no progress for {limit:.0f} s"
+
+    def note_kill(self, stalled: str) -> None:
+        """Double the limit of the work whose process has been killed."""
+        action = self._shared.action.decode()
+        self._keep(action, self._records.get(action, StallRecord()).killed())
+        self._shared.limit, self.stalled = 0.0, stalled

@@ -1,0 +1,163 @@
+"""Kill and restart a worker whose training has stalled.
+
+A thread cannot do that: code that hangs may hold the global interpreter lock. So ``fedcore worker`` forks before it imports the task. The
+child is the worker. The parent only watches it, passes on signals, and exits with its code, so that whatever has started the command sees
+one process that keeps running: a shell, ``fedcore run``, ``fedcore site run`` or the kubelet.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import gc
+import os
+import select
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedcore.client.exit_status import ExitReason, ExitStatus, write_termination
+from fedcore.process.log import log_event
+from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS
+from fedcore.worker.stalls import MAX_STEP_SECONDS, StallTimer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fedcore.client.options import WorkerOptions
+
+_HANDLED = (*STOP_SIGNALS, signal.SIGCHLD)
+_TRACEBACK = signal.SIGUSR2
+_TRACEBACK_SECONDS = 0.2
+_LEAVE_SECONDS = 7.0
+"""Time for a worker whose drain is overdue to tell the coordinator and exit by itself."""
+_PR_SET_PDEATHSIG = 1
+
+
+def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer], int]) -> int:
+    """Call ``work`` in a child process, and again in a new one whenever it stalls. Return its exit code, in both processes."""
+    if options.state_dir is None:  # the state has to outlive a child
+        with suppress(OSError):  # the child reports that
+            options = options.model_copy(update={"state_dir": Path(tempfile.mkdtemp(prefix="fedcore-state-")), "temporary_state": True})
+    timer = StallTimer(None if options.state_dir is None else options.state_dir.absolute() / f".{options.display_name}.stalls")
+    watchdog = _Watchdog(options, timer)
+    gc.freeze()  # or collections would copy the pages that both share
+    code = None
+    while code is None:
+        if (lifeline := watchdog.fork()) is not None:
+            return work(options.model_copy(update={"lifeline_fd": lifeline}), timer)
+        code = watchdog.watch()
+    if options.temporary_state and options.state_dir is not None:
+        shutil.rmtree(options.state_dir, ignore_errors=True)
+    return code
+
+
+class _Watchdog:
+    """The parent of one worker process at a time."""
+
+    def __init__(self, options: WorkerOptions, timer: StallTimer) -> None:
+        self._options = options
+        self._timer = timer
+        self._child = 0
+        self._lifeline = -1
+        """Write end of a pipe to the child. When it closes, the child exits."""
+        self._kill_at: float | None = None
+        """Set once the worker has been asked to stop."""
+        self._signals, self._wakeup = os.pipe()
+        os.set_blocking(self._wakeup, False)
+        signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
+        for number in _HANDLED:
+            signal.signal(number, lambda _number, _frame: None)
+
+    def fork(self) -> int | None:
+        """Start a child. In it, return its end of the lifeline, with `STOP_SIGNALS` blocked until it handles them."""
+        parent, (reading, self._lifeline) = os.getpid(), os.pipe()
+        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        self._child = os.fork()
+        if self._child:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+            os.close(reading)
+            return None
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for descriptor in (self._lifeline, self._signals, self._wakeup):
+            os.close(descriptor)
+        if sys.platform == "linux":  # the thread that reads the lifeline needs the interpreter lock
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:
+            os._exit(EXIT_KILLED)
+        faulthandler.register(_TRACEBACK, file=2)
+        return reading
+
+    def watch(self) -> int | None:
+        """Wait for the child's end. Return the exit code, or None if it has stalled and has to be started again."""
+        watched, outer = select.poll(), self._options.lifeline_fd
+        for descriptor in (self._signals, outer):
+            if descriptor is not None:
+                watched.register(descriptor, select.POLLIN)
+        looked_at, stalled = time.monotonic(), ""
+        while (code := self._reap()) is None:
+            ready = [descriptor for descriptor, _ in watched.poll(MAX_STEP_SECONDS / 2 * 1000)]
+            is_orphan = outer in ready and not os.read(outer, 4096)
+            if is_orphan or (self._signals in ready and not self._pass_on(os.read(self._signals, 64))):
+                self._kill()
+                return EXIT_KILLED
+            now = time.monotonic()
+            if self._kill_at is not None and (stalled or now >= self._kill_at):
+                self._kill()
+                return self._give_up()
+            if not stalled and (stalled := self._timer.advance(now - looked_at)):
+                self._kill_stalled(stalled)
+            looked_at = now
+        os.close(self._lifeline)
+        if not stalled:
+            return code
+        self._timer.note_kill(stalled)
+        return None if self._kill_at is None else self._give_up()
+
+    def _reap(self) -> int | None:
+        """Return the child's exit code if it has ended; 128 + n after signal n. In a container, orphans are reaped here too."""
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == self._child:
+                code = os.waitstatus_to_exitcode(ended[1])
+                return code if code >= 0 else 128 - code
+        return None
+
+    def _pass_on(self, numbers: bytes) -> bool:
+        """Ask the child to stop at the first signal, and return False at the second."""
+        for number in numbers:
+            if number in STOP_SIGNALS:
+                if self._kill_at is not None:
+                    return False
+                self._kill_at = time.monotonic() + self._options.drain_seconds + _LEAVE_SECONDS
+                os.kill(self._child, number)
+        return True
+
+    def _kill_stalled(self, stalled: str) -> None:
+        advice = "restarting it with twice the limit; if it was only slow, report progress or set task.stallSeconds"
+        log_event("task_stalled", at="warning", message=f"{stalled}; {advice}")
+        os.kill(self._child, _TRACEBACK)
+        time.sleep(_TRACEBACK_SECONDS)
+        self._kill()
+
+    def _kill(self) -> None:
+        """Kill the child and all that it has started. A script has a process group of its own, and so has each rank of torchrun."""
+        import psutil  # most workers never need it
+
+        descendants = []
+        with suppress(psutil.Error):
+            descendants = psutil.Process(self._child).children(recursive=True)
+        os.kill(self._child, signal.SIGKILL)
+        for process in descendants:
+            with suppress(psutil.Error):
+                process.kill()
+
+    def _give_up(self) -> int:
+        status = ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time")
+        write_termination(self._options.termination_file, status)
+        return status.exit_code

@@ -1,0 +1,116 @@
+"""What a site does, shows and reveals when it has trouble of its own."""
+
+import errno
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.options import WorkerOptions
+from fedcore.privacy.errors import AccountingError
+from fedcore.sites.offers import Offer
+from fedcore.sites.policy import HubAddress, write_audit
+from fedcore.sites.runner import SiteRunner, SiteSettings
+from fedcore.supervision.supervisor import Exited
+from fedcore.tasks.errors import EntrypointError
+from fedcore.worker.diagnosis import diagnose
+
+HUB = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+RULE = {"name": "study", "approval": "none", "entrypoint": "paused_task:task", "limits": {"epochs": 1, "rounds": 9}}
+OFFER = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), entrypoint=RULE["entrypoint"], rounds=3, epochs=1, algorithm="x")
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """A site that is offered a job. Its workers are only listed."""
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/paused_task.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path / "code")
+    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE], "audit": "logs/audit.jsonl"}))
+    (tmp_path / "logs").mkdir()
+    runner = SiteRunner(SiteSettings(tmp_path / "clinic.key", tmp_path / "site.yaml", tmp_path / "state", HUB))
+    hub = runner._watchers[HUB] = SimpleNamespace(hub=HUB, answer=((OFFER,), ""), refused={}, report_code=lambda _code: None)
+    started = []
+    monkeypatch.setattr(runner._monitor, "start", lambda name, *_, **__: started.append(name))
+
+    def look():
+        """Return the state of the job, its reason, and what the hub is told."""
+        runner._look()
+        runner._look()
+        (job,) = json.loads((tmp_path / "state/jobs.json").read_text())["jobs"]
+        return job["state"], job["why"], hub.refused.get("u")
+
+    yield SimpleNamespace(look=look, started=started, end=lambda exited: runner._take_exit(*runner._jobs.values(), exited))
+    runner._monitor.close()
+
+
+def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):
+    (tmp_path / "logs").rmdir()
+    state, why, told = site.look()
+    assert (state, told, site.started) == ("paused", "its audit log cannot be written", [])
+    assert why.endswith("audit.jsonl: No such file or directory")
+    (tmp_path / "logs").mkdir()
+    assert (site.look(), site.started) == (("approved", "", None), ["worker-0"])
+    lines = (tmp_path / "logs/audit.jsonl").read_text().splitlines()
+    assert [json.loads(line)["event"] for line in lines] == ["approved", "paused", "approved"]
+
+
+@pytest.mark.parametrize(
+    ("exited", "told"),
+    [
+        (Exited("worker-0", 5), "its disk is full"),
+        (Exited("worker-0", 137), "its worker was killed, for example for lack of memory"),
+        (Exited("worker-0", 1, "crashed", "KeyError at secret.py:7"), "it failed; see its own log"),
+        (Exited("worker-0", 2, "invalid", "no secret", cause="DATA"), "its data cannot be read; the path may be wrong"),
+    ],
+)
+def test_a_worker_that_fails_pauses_the_job_and_only_a_fixed_sentence_leaves(site, exited, told):
+    site.look()
+    site.end(exited)
+    state, why, said = site.look()
+    assert (state, said) == ("paused", told)
+    assert exited.message in why
+    assert why.endswith("worker-0.log")
+
+
+def test_missing_code_and_a_broken_policy_file_are_no_refusals_of_the_policy(site, tmp_path):
+    (tmp_path / "code/paused_task.py").unlink()
+    assert site.look()[2] == Cause.IMPORT
+    (tmp_path / "site.yaml").write_text("jobs: [")
+    assert site.look()[2] == "its policy file cannot be used"
+
+
+def test_a_line_after_one_that_a_full_disk_has_cut_short_can_be_read(tmp_path):
+    (tmp_path / "audit").write_text('{"at": "20')
+    write_audit(tmp_path / "audit", "sent", round=4)
+    assert json.loads((tmp_path / "audit").read_text().splitlines()[1])["round"] == 4
+
+
+def raised_from(error, origin):
+    error.__cause__ = origin
+    return error
+
+
+@pytest.mark.parametrize(
+    ("origin", "data", "loading", "cause"),
+    [
+        (OSError(errno.ENOSPC, ""), "data", False, Cause.DISK_FULL),
+        (raised_from(AccountingError(), OSError(errno.EFBIG, "")), "data", False, Cause.DISK_FULL),
+        (raised_from(AccountingError(), OSError(errno.EACCES, "")), "data", False, Cause.LEDGER),
+        (OSError(errno.EROFS, "", "state/worker/file"), "data", False, Cause.STATE),
+        (EntrypointError("no module"), "data", True, Cause.IMPORT),
+        (ValueError(), "elsewhere", True, Cause.DATA),
+        (OSError(errno.ENOENT, "", "data/table.csv"), "data", True, Cause.DATA),
+        (OSError(errno.ENOENT, "", "data/patient-7.png"), "data", False, None),
+        (ValueError(), "data", True, None),
+    ],
+)
+def test_a_worker_finds_the_cause_of_its_failure(tmp_path, monkeypatch, origin, data, loading, cause):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    options = WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", state_dir=tmp_path / "state", data_dir=tmp_path / data)
+    error = raised_from(WorkerExitError(ExitStatus(ExitReason.CRASHED, "it failed")), origin)
+    status = diagnose(error.status, error, options, loading=loading)
+    assert (status.cause, status.exit_code) == (cause, 5 if cause is Cause.DISK_FULL else 1)

@@ -1,0 +1,82 @@
+"""When a training counts as stalled. The clock is a number; tests/faults/test_stalls.py has real processes."""
+
+from threading import Event
+
+import pytest
+
+from fedcore.worker.stalls import StallRecord, StallTimer
+
+STEP = 0.5
+
+
+def wait(timer, seconds):
+    return next(filter(None, (timer.advance(STEP) for _ in range(int(seconds / STEP)))), "")
+
+
+def train(timer, seconds, stall_seconds=None, action="training", superseded=None):
+    """Return the message of the kill, or an empty string if the training returns."""
+    try:
+        with timer.watching(action, stall_seconds, superseded or Event()):
+            if stalled := wait(timer, seconds):
+                raise TimeoutError(stalled)  # noqa: TRY301 - a kill does not let the block end
+    except TimeoutError as error:
+        timer.note_kill(str(error))
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("record", "stall_seconds", "limit"),
+    [
+        (StallRecord(), None, 86_400),
+        (StallRecord(0.0), None, 60),
+        (StallRecord(7.0), None, 70),
+        (StallRecord(7.0, kills=2), None, 280),
+        (StallRecord(), 2, 2),
+        (StallRecord(7.0, kills=1), 2, 4),
+    ],
+)
+def test_limit(record, stall_seconds, limit):
+    assert record.limit(stall_seconds) == limit
+
+
+def test_the_longest_training_and_the_doubling_survive_a_restart(tmp_path):
+    timer = StallTimer(tmp_path / "stalls")
+    assert [train(timer, seconds) for seconds in (20, 5, 1000)] == ["", "", "its training made no progress for 200 s"]
+    assert train(timer, 1000).endswith(" 400 s")
+    assert train(StallTimer(tmp_path / "stalls"), 1000).endswith(" 400 s"), "the process has ended before it could save the last kill"
+
+
+def test_records_survive_a_kill_without_a_disk(tmp_path):
+    timer = StallTimer(tmp_path / "gone/stalls")
+    assert [train(timer, seconds)[-5:] for seconds in (10, 1000, 1000)] == ["", "100 s", "200 s"]
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"training": ["x", 1]}', '{"training": []}'])
+def test_damaged_records_are_ignored(tmp_path, content):
+    (tmp_path / "stalls").write_text(content)
+    assert train(StallTimer(tmp_path / "stalls"), 100) == ""
+
+
+def test_a_doubling_stays_only_while_trainings_need_it():
+    timer = StallTimer()
+    assert [bool(train(timer, 7, 2)) for _ in range(4)] == [True, True, False, False]
+    assert train(timer, 0.5, 2) == ""
+    assert train(timer, 7, 2).endswith(" 2 s")
+
+
+def test_progress_restarts_the_limit_and_a_suspension_does_not_count():
+    timer = StallTimer()
+    with timer.watching("training", 2, Event()):
+        for _ in range(10):
+            assert not wait(timer, 1.5)
+            assert not timer.advance(8 * 3600)
+            timer.progress()
+        assert wait(timer, 3)
+    assert not wait(timer, 100), "an idle worker"
+
+
+def test_neither_other_work_nor_a_training_that_was_cut_short_sets_the_limit():
+    timer, superseded = StallTimer(), Event()
+    superseded.set()
+    assert [train(timer, 1, action="evaluation"), train(timer, 1, superseded=superseded), train(timer, 100)] == ["", "", ""]
