@@ -87,7 +87,7 @@ class Api:
         self._runtime = runtime
         self._job = job
         self._site_reports: dict[str, SiteReport] = {}
-        self._code = CodeReports()
+        self._code = CodeReports(resumed=runtime.event_log.resume > 0)
         self._contested: Counter[str] = Counter()
         """By site: registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key

@@ -1,6 +1,7 @@
 """Which files of a task are compared between sites, and which site is paused."""
 
 import json
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -64,18 +65,18 @@ def test_scripts_and_built_in_tasks(tmp_path):
 def test_the_report_of_a_large_project_is_accepted_and_covers_all_files(tmp_path):
     before = code_in(tmp_path, CODE | {f"own_models/m{number:03}.py": "" for number in range(300)})
     after = code_in(tmp_path, {"own_models/m299.py": "changed"})
-    assert differences(CodeReports(), spec_with(), a=before, b=after)["b"].endswith("(other files) changed")
+    assert differences(CodeReports(), spec_with(), a=before, c=before, b=after)["b"].endswith("(other files) changed")
 
 
 def differences(hub, spec, **sites):
-    """Let the sites poll twice, and return what each is told."""
-    for _ in range(2):
+    """Let the sites poll a few times, and return what each is told."""
+    for _ in range(3):
         told = {name: find_difference(hub.answer(spec, name, json.dumps(code)), code) for name, code in sites.items()}
     return {name: text for name, text in told.items() if text != ""}
 
 
 def test_the_minority_is_paused_and_in_a_tie_the_site_that_has_changed():
-    hub, spec = CodeReports(), spec_with()
+    hub, spec = CodeReports(count(step=60).__next__), spec_with()
     assert find_difference(hub.answer(spec, "a", ""), OLD) is None
     assert differences(hub, spec, a=OLD, b=OLD) == {}
     assert differences(hub, spec, a=NEW, b=OLD) == {"a": "its code differs from that of b: task.py changed"}
@@ -83,6 +84,24 @@ def test_the_minority_is_paused_and_in_a_tie_the_site_that_has_changed():
     assert differences(hub, spec_with(suspended="c"), a=NEW, b=OLD).keys() == {"a"}
     assert differences(hub, spec_with({"mayDiffer": ["*"]}), a=NEW, b=OLD) == {}
     assert differences(hub, spec_with({"files": OLD}), a=NEW, b=OLD, c=NEW).keys() == {"a", "c"}
+
+
+def test_no_site_is_cleared_too_early():
+    now = 0.0
+    hub, spec = CodeReports(lambda: now), spec_with()
+
+    def told(site, code):
+        return find_difference(hub.answer(spec, site, json.dumps(code)), code)
+
+    assert (told("a", NEW), told("b", OLD)) == (None, None), "the others may be about to report"
+    now = 60.0
+    assert (told("a", NEW), bool(told("b", OLD))) == ("", True)
+    assert told("c", OLD) is None, "a is still training"
+    assert told("a", NEW)
+    assert (told("b", OLD), told("c", OLD)) == ("", "")
+    assert told("c", NEW) is None
+    now = 120.0
+    assert told("c", NEW) == "", "b has gone away"
 
 
 def test_a_site_starts_no_worker_before_its_code_is_known_to_match(tmp_path, monkeypatch):
