@@ -10,6 +10,7 @@ import secrets
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import asdict
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
@@ -87,11 +88,14 @@ class Api:
         self._runtime = runtime
         self._job = job
         self._site_reports: dict[str, SiteReport] = {}
-        self._code = CodeReports(resumed=runtime.event_log.resume > 0)
         self._contested: Counter[str] = Counter()
         """By site: registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key
         self._challenger = Challenger(token_key) if token_key else None
+
+    @cached_property
+    def _code(self) -> CodeReports:
+        return CodeReports(resumed=self._runtime.event_log.resume > 0)
 
     def check_token(self, token: str) -> bool:
         """Return whether this is a valid worker token."""

@@ -34,7 +34,7 @@ from fedcore.files.sync import link_or_copy, sync_data, sync_directory, sync_fil
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.run_directory import RETAINED
 from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
-from fedcore.version import __version__
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     import io
@@ -244,7 +244,7 @@ class CheckpointStore:
                 file.finish()
             checksums = {number: checksum for number, checksum in self._checksums.items() if int(number) in retained}
             full = {**state, "schema": _SCHEMA, "base": weights.digest.hexdigest(), "size_bytes": weights.size_bytes}
-            full |= {"fedcore": __version__, "retained_bases": checksums}
+            full |= {"fedcore": build_version(), "retained_bases": checksums}
             optimizer = None
             for file in written[1:]:
                 full["optimizer"] = file.digest.hexdigest()
@@ -408,7 +408,7 @@ def _check_schema(state_path: Path) -> None:
     if isinstance(schema, int) and schema > _SCHEMA:
         raise StartupError(
             f"{state_path} was written by a newer FedCore ({state.get('fedcore', 'unknown version')}, checkpoint schema {schema}); "
-            f"this one ({__version__}) reads up to schema {_SCHEMA}. "
+            f"this one ({build_version()}) reads up to schema {_SCHEMA}. "
             "Nothing was deleted. Upgrade FedCore to resume the run, or use another run directory to start from round 1"
         )
 
