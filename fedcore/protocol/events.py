@@ -526,7 +526,7 @@ class FinishFailed(Event):
 class RunFinished(Event):
     """The job has ended. If the run is continued, ``run_continued`` replaces this line."""
 
-    omitted_if_none = frozenset({"exit_code", "bytes_sent", "bytes_received", "linger_s"})
+    omitted_if_none = frozenset({"exit_code", "bytes_sent", "bytes_received", "linger_s", "undelivered"})
 
     event: Literal["run_finished"] = "run_finished"
     phase: Phase
@@ -539,6 +539,16 @@ class RunFinished(Event):
     bytes_received: int | None = None
     linger_s: int | None = None
     """Maximum time that the coordinator waits for a final scrape."""
+    undelivered: tuple[str, ...] | None = None
+    """Sites that have taken part, but were away when the final model was handed out."""
+
+
+class ModelDelivered(Event):
+    """A site that was away at the end has received the final model. This line comes after ``run_finished``."""
+
+    event: Literal["model_delivered"] = "model_delivered"
+    site: str
+    workers: tuple[str, ...]
 
 
 LogEvent: TypeAlias = (
@@ -574,6 +584,7 @@ LogEvent: TypeAlias = (
     | CheckpointWritten
     | FinishFailed
     | RunFinished
+    | ModelDelivered
 )
 """Everything that events.jsonl may hold."""
 

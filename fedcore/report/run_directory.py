@@ -170,6 +170,7 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
     end, seen = read_end(run_dir), count_continuations(run_dir)
     if end is None and continuations <= seen:
         return
+    resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)  # sites compare it, so it must not go back
     (run_dir / SUMMARY).unlink(missing_ok=True)
     with open(os.open(run_dir / EVENTS, os.O_RDWR | os.O_CREAT, 0o666), "rb+") as file:  # noqa: PTH123 - no mode creates it and seeks
         last, kept_bytes = None, 0
@@ -182,7 +183,7 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
         continued = RunContinued(
             time=now,
             seq=0 if last is None else last.seq + 1,
-            resume=0 if last is None else last.resume,
+            resume=resume,
             reason="" if end is None else end.reason,
             message="" if end is None else end.message,
             paused_s=0.0 if last is None else (now - last.time).total_seconds(),

@@ -11,6 +11,7 @@ from fedcore.protocol.events import (
     Event,
     FileDamaged,
     FinishFailed,
+    ModelDelivered,
     PrecisionLost,
     RolledBack,
     RoundClosed,
@@ -98,6 +99,7 @@ def summarize(
     imprecise: set[str] = set()
     transferred = _Transferred()
     skipped_seconds = 0.0
+    delivered: set[str] = set()
     rollbacks: list[dict[str, Any]] = []
     damaged: dict[object, str] = {}
 
@@ -137,6 +139,9 @@ def summarize(
                 if event.outcome is not Outcome.ABORTED:
                     with_quorum[event.round] = event.accepted >= event.required
                     contributors = after_round(event)
+                    if evaluated is not None and evaluated.final:  # the run was continued, and model selection has forgotten its end
+                        del evaluations[evaluated.version]
+                        evaluated = evaluations[max(evaluations)] if evaluations else None
                 late = {entry for entry in late if entry[1] > event.round}
             case VersionEvaluated():
                 evaluated = evaluations[event.version] = event
@@ -147,6 +152,9 @@ def summarize(
                 skipped_seconds += event.seconds
             case RunContinued():
                 skipped_seconds, unfinished = skipped_seconds + event.paused_s * (started is not None), {}
+            case ModelDelivered():
+                delivered.add(event.site)
+                unfinished = {name: why for name, why in unfinished.items() if name not in event.workers}
             case FileDamaged():
                 damaged[event.version] = event.problem
             case RolledBack():
@@ -170,6 +178,7 @@ def summarize(
         end = end or End(Phase.INTERRUPTED, EndReason.INTERRUPTED, "the run has not ended; it can be resumed")
         end_fields = {"phase": str(end.phase), "reason": str(end.reason), "message": end.message, "exit_code": end.exit_code}
     until = finished or last
+    undelivered = [site for site in (finished and finished.undelivered) or () if site not in delivered]
     duration = (until.time - started.time).total_seconds() - skipped_seconds if started is not None and until is not None else 0.0
     final = evaluated is not None and evaluated.version == max(with_quorum, default=0)
     evaluators = 0 if started is None else started.evaluators or 0
@@ -190,11 +199,12 @@ def summarize(
         "updates": updates,
         "workers_left_out": _left_out(trainers, contributors, 0 if size is None else size.workers - evaluators),
         "workers_unfinished": unfinished,
+        **({"sites_undelivered": undelivered} if undelivered else {}),
         **({"tensors_imprecise": sorted(imprecise)} if imprecise else {}),
         **({"best_damaged": damaged[best]} if (best := evaluated and evaluated.best_version) in damaged else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         "worker_restarts": sum(a - 1 for a in attempts.values()) if worker_restarts is None else worker_restarts,
-        "coordinator_restarts": (0 if last is None else last.resume) if coordinator_restarts is None else coordinator_restarts,
+        "coordinator_restarts": (0 if until is None else until.resume) if coordinator_restarts is None else coordinator_restarts,
         "bytes": {"sent": transferred.sent, "received": transferred.received},
         "run_dir": str(run_dir.absolute()),
     }
@@ -293,6 +303,8 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     if unfinished:
         listed = first_names([f"{name} ({why})" for name, why in unfinished.items()], 5)
         sentences.append(f"{listed} could not finish with the final model")
+    if away := summary.get("sites_undelivered"):
+        sentences.append(f"the final model has not reached {first_names(away, 5)} yet")
     if summary.get("main_metric") and "best" not in summary:
         reported = first_names(sorted(summary["metrics"] or summary.get("initial_metrics") or ["none"]), 8)
         sentences.append(f"no evaluation had {summary['main_metric']} (evaluation.metric), so there is no best model; reported: {reported}")
