@@ -23,6 +23,7 @@ from bench.resume import measure_resume
 from bench.round import measure_round
 from bench.scale import measure_scale
 from bench.scrape import measure_scrape
+from bench.soak.study import measure_study
 from bench.start import measure_start
 from bench.strategy import measure_strategy
 from bench.table import write_table
@@ -52,6 +53,12 @@ def parser() -> argparse.ArgumentParser:
     memory.add_argument("--workers", type=int, nargs="+", default=None, help="numbers of workers (4 16 64; with --minutes 16)")
     memory.add_argument("--mb", type=float, help="size of the model in MB (100; with --minutes 1)")
     memory.add_argument("--minutes", type=float, help="duration of the run")
+
+    soak = benches.add_parser("soak", help="a study of three sites under random faults, compared with a plain loop; needs root on Linux")
+    soak.add_argument("--rounds", type=int, default=1000, help="number of rounds (1000)")
+    soak.add_argument("--faults", type=int, default=48, help="number of faults (48)")
+    soak.add_argument("--seed", type=int, default=0)
+    soak.add_argument("--keep", type=Path, metavar="FOLDER", help="copy the logs to this folder")
 
     scale = benches.add_parser("scale", help="cost per worker with many simulated workers, relative to 100 workers")
     _size(scale, workers=1000, mb=0.1)
@@ -184,6 +191,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_soak((given.workers or [16])[0], given.mb or 1.0, given.minutes)
         case "memory":
             return measure_memory(given.workers or [4, 16, 64], given.mb or 100.0)
+        case "soak":
+            return measure_study(given.rounds, given.faults, given.seed, given.keep)
         case "scale":
             return measure_scale(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
         case "scrape":

@@ -32,7 +32,7 @@ from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.server.viewers import Viewers
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
 from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
-from fedcore.coordinator.storage.event_log import EventLog, active_seconds, append_missing_events, last_size, lost_seconds
+from fedcore.coordinator.storage.event_log import EventLog, append_missing_events, last_size, running_times
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.recovery import recover
 from fedcore.coordinator.storage.spool import Spool
@@ -251,10 +251,10 @@ class Coordinator:
             initial = open_initial(options.job.parent / given, options.run_dir / SPOOL, any_length=job.spec.aggregation.any_length)
         reopen_run(options.run_dir, self._input.continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
-        counters = Counters(event_log.past)
+        counters = Counters(event_log.past())
         event_log.watcher = counters.take
         write_atomically(options.run_dir / JOB, dump_job(job))
-        started = next((event for event in event_log.past if isinstance(event, RunStarted)), None)
+        started = next((event for event in event_log.past(RunStarted) if isinstance(event, RunStarted)), None)
         run_id = started.run_id if started is not None else secrets.token_hex(8)
         event_log.on_round = self._trackers.log_round
         spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
@@ -264,15 +264,16 @@ class Coordinator:
         sums = None if job.spec.masking is None else HeldSums(options.run_dir / SUM)
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
-        recovery = recover(event_log.past, versions.damage, resumed, sums)
+        recovery = recover(event_log, versions.damage, resumed, sums)
         curator = open_curator(job, options.run_dir / LEDGER, run_id, 0 if resumed is None else resumed.version)
+        active_seconds, lost_seconds = running_times(event_log.past())
         engine = build_engine(
             job.spec,
             run_id,
             loop_now,
             saved=saved,
-            active_seconds=active_seconds(event_log.past),
-            lost_seconds=lost_seconds(event_log.past),
+            active_seconds=active_seconds,
+            lost_seconds=lost_seconds,
             evaluations=recovery.evaluations,
             held=recovery.held,
             rollbacks=recovery.rollbacks,
@@ -280,7 +281,7 @@ class Coordinator:
         )
         if self._make_view is not None:
             self._view = self._make_view(engine, job.name, options.run_dir, self._namespace if self._input.uid else "")
-            for event in event_log.past:
+            for event in event_log.past():
                 self._show(event)
 
             def watch(event: Event) -> None:
@@ -299,7 +300,7 @@ class Coordinator:
             if resumed is not None:
                 append_missing_events(event_log, resumed)
             event_log.append(CoordinatorResumed(round=engine.current_round + 1, version=engine.version))
-            if engine.size != last_size(event_log.past):
+            if engine.size != last_size(event_log):
                 event_log.append(SpecChanged(**engine.size))
         for event in recovery.events:
             event_log.append(event)

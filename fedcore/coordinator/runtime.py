@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+from collections import deque
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -109,7 +110,8 @@ class Runtime:
         self._tickets = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._opened_at: dict[int, datetime] = {event.round: event.time for event in event_log.past if isinstance(event, RoundOpened)}
+        opened = deque(event_log.past(RoundOpened), maxlen=1)
+        self._opened_at: dict[int, datetime] = {event.round: event.time for event in opened if isinstance(event, RoundOpened)}
         self._result_writer = result_writer
         self._trips: dict[str, tuple[float, int]] = {}
         self._initial: Upload | None = None

@@ -9,17 +9,18 @@ from __future__ import annotations
 import csv
 import json
 import os
+import re
 import shutil
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from fedcore.files.checksums import checksum_file, load_checked
 from fedcore.files.lock import lock_file
 from fedcore.files.sync import link_or_copy, sync_file, write_atomically
-from fedcore.protocol.events import RunContinued, RunFinished, WorkerRegistered, current_time, format_time, parse_event
+from fedcore.protocol.events import Event, RunContinued, RunFinished, WorkerRegistered, current_time, format_time, parse_event
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
@@ -35,9 +36,9 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self, TextIO
 
-    from fedcore.protocol.events import Event
     from fedcore.spec import FederatedJob, Spec
 
+_EventT = TypeVar("_EventT", bound=Event)
 
 COORDINATOR_LOCK = ".lock"
 RUNNER_LOCK = "runner.lock"
@@ -126,15 +127,27 @@ def new_run_dir(base: Path, job_name: str, now: datetime) -> Path:
             return path
 
 
-def read_events(path: Path) -> Iterator[Event]:
-    """Yield the events of an events.jsonl, without incomplete or damaged lines. A missing file has no events."""
+@overload
+def read_events(path: Path, kind: type[_EventT], /, *, size_bytes: int | None = None) -> Iterator[_EventT]: ...
+@overload
+def read_events(path: Path, /, *kinds: type[Event], size_bytes: int | None = None) -> Iterator[Event]: ...
+def read_events(path: Path, /, *kinds: type[Event], size_bytes: int | None = None) -> Iterator[Event]:
+    """Yield the events of an events.jsonl, without incomplete or damaged lines. A missing file has no events.
+
+    With ``kinds``, only those are read, which is much faster. ``size_bytes`` limits the reading to the start of the file.
+    """
+    wanted = re.compile("|".join(f'"{kind.model_fields["event"].default}"' for kind in kinds).encode())
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return
     with file:
+        position = 0
         for line in file:
-            if (event := read_event(line)) is not None:
+            position += len(line)
+            if size_bytes is not None and position > size_bytes:
+                return
+            if wanted.search(line) and isinstance(event := read_event(line), kinds or Event):
                 yield event
 
 
@@ -148,7 +161,7 @@ def read_event(line: bytes) -> Event | None:
 
 def read_end(run_dir: Path) -> RunFinished | None:
     """Return how a run has succeeded or failed; None if it is new, running or interrupted."""
-    if ends := [event for event in read_events(run_dir / EVENTS) if isinstance(event, RunFinished)]:
+    if ends := list(read_events(run_dir / EVENTS, RunFinished)):
         return ends[-1]
     try:  # the disk may have been too full for the last event, but not for the summary
         end = RunFinished.model_validate_json((run_dir / SUMMARY).read_bytes())
@@ -159,7 +172,7 @@ def read_end(run_dir: Path) -> RunFinished | None:
 
 def count_continuations(run_dir: Path) -> int:
     """Return the last request of the operator to continue the run that has been carried out, or 0."""
-    return max((event.continuations for event in read_events(run_dir / EVENTS) if isinstance(event, RunContinued)), default=0)
+    return max((event.continuations for event in read_events(run_dir / EVENTS, RunContinued)), default=0)
 
 
 def reopen_run(run_dir: Path, continuations: int = 0) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import select
 from contextlib import suppress
-from itertools import pairwise
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +24,7 @@ from fedcore.protocol.events import (
     TaskSuperseded,
     UpdateCompared,
     UpdateReceived,
+    VersionEvaluated,
     current_time,
     parse_event,
 )
@@ -32,7 +32,7 @@ from fedcore.protocol.reasons import Result
 from fedcore.report.run_directory import EVENTS, TableFiles, read_events
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from datetime import datetime
     from pathlib import Path
 
@@ -64,11 +64,7 @@ class EventLog:
     """
 
     def __init__(self, run_dir: Path, mirror: int | None = None) -> None:
-        path = run_dir / EVENTS
-        before = list(read_events(path))
-        self.past: list[Event] = before
-        self.resume = before[-1].resume + 1 if before else 0
-        self._seq = before[-1].seq + 1 if before else 0
+        self._path = path = run_dir / EVENTS
         self._mirror = mirror
         self._unmirrored = b""
         self._clock_offset: float | None = None
@@ -76,7 +72,21 @@ class EventLog:
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
         self._file = path.open("ab", buffering=0)
         _remove_incomplete_line(path)
-        self._tables = TableFiles(run_dir, before)
+        self._past_bytes = path.stat().st_size
+        self.last: Event | None = None
+        """The last event of earlier coordinators."""
+        self._tables = TableFiles(run_dir, self._note_last(self.past()))
+        self.resume = 0 if self.last is None else self.last.resume + 1
+        self._seq = 0 if self.last is None else self.last.seq + 1
+
+    def _note_last(self, events: Iterable[Event]) -> Iterator[Event]:
+        for event in events:
+            self.last = event
+            yield event
+
+    def past(self, *kinds: type[Event]) -> Iterator[Event]:
+        """Yield the events of earlier coordinators, or only those of some kinds. They are read from disk, so that memory stays flat."""
+        return read_events(self._path, *kinds, size_bytes=self._past_bytes)
 
     def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None, more: bool = False) -> Event:
         """Append an event and return it with its time and number.
@@ -178,30 +188,27 @@ _MIN_LOST_SECONDS = 0.001
 """Returned if the quorum was lost in the last event, because 0 means that it is met."""
 
 
-def active_seconds(past: Sequence[Event]) -> float:
-    """Return how long previous coordinators ran the job since it was started or continued, without the time between them."""
-    total = 0.0
-    for before, event in pairwise(past):
+def running_times(past: Iterable[Event]) -> tuple[float, float]:
+    """Return how many seconds the job has run since it was started or continued, and for how many it has lacked a quorum by now.
+
+    The time between two coordinators does not count.
+    """
+    active, lost_at, before = 0.0, None, None
+    for event in past:
+        if before is not None and event.resume == before.resume:
+            active += (event.time - before.time).total_seconds() - (event.seconds if isinstance(event, ClockJumped) else 0.0)
         if isinstance(event, RunContinued):
-            total = 0.0
-        elif event.resume == before.resume:
-            total += (event.time - before.time).total_seconds() - (event.seconds if isinstance(event, ClockJumped) else 0.0)
-    return max(total, 0.0)
+            active, lost_at = 0.0, None
+        elif isinstance(event, (QuorumLost, QuorumRegained)):
+            lost_at = active if isinstance(event, QuorumLost) else None
+        before = event
+    return max(active, 0.0), 0.0 if lost_at is None else max(active - lost_at, _MIN_LOST_SECONDS)
 
 
-def lost_seconds(past: Sequence[Event]) -> float:
-    """Return how long the quorum had been lost when the last coordinator stopped; 0 if it was met."""
-    changes = (index for index in reversed(range(len(past))) if isinstance(past[index], (QuorumLost, QuorumRegained, RunContinued)))
-    last = next(changes, None)
-    if last is None or not isinstance(past[last], QuorumLost):
-        return 0.0
-    return max(active_seconds(past[last:]), _MIN_LOST_SECONDS)
-
-
-def last_size(past: Sequence[Event]) -> dict[str, int]:
+def last_size(log: EventLog) -> dict[str, int]:
     """Return the rounds, workers and required updates of the last event that has them; empty for a new run."""
-    last = next((event for event in reversed(past) if isinstance(event, (RunStarted, SpecChanged))), None)
-    return {} if last is None else {"rounds": last.rounds, "workers": last.workers, "required": last.required}
+    sizes = [event.model_dump(include={"rounds", "workers", "required"}) for event in log.past(RunStarted, SpecChanged)]
+    return sizes[-1] if sizes else {}
 
 
 def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
@@ -210,12 +217,13 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
     The version's state contains them. They get the time of the last event, so that the interruption does not count as running time. If
     the round had closed before, but that version was damaged, only events since its last opening count as logged.
     """
-    opened_at, since = None, log.past
-    last = log.past[-1].time if log.past else None
-    for index, event in enumerate(log.past):
+    opened_at, logged = None, set()
+    last = None if log.last is None else log.last.time
+    for event in log.past(RoundOpened, RoundClosed, VersionEvaluated):
         if isinstance(event, RoundOpened) and event.round == resumed.version:
-            opened_at, since = event.time, log.past[index + 1 :]
-    logged = [(event.event, getattr(event, "round", None), getattr(event, "version", None)) for event in since]
+            opened_at, logged = event.time, set()
+        else:
+            logged.add((event.event, getattr(event, "round", None), getattr(event, "version", None)))
     for name, fields in resumed.state.get("closed", []):
         if (name, fields.get("round"), fields.get("version")) in logged:
             continue

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
+    from fedcore.coordinator.storage.event_log import EventLog
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.protocol.events import Event
     from fedcore.secure_aggregation.rounds import HeldSum
@@ -29,11 +30,11 @@ class Recovery(NamedTuple):
     """The masked sum of the next round."""
 
 
-def recover(past: Sequence[Event], damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
+def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
     """Return the state after a restart, given the event log, the damaged checkpoints, and the newest intact one."""
     version = None if resumed is None else resumed.version
     logged, rollbacks, evaluations, stopped_early = None, 0, [], False
-    for event in past:
+    for event in log.past(CheckpointWritten, RunContinued, VersionEvaluated, RolledBack):
         if isinstance(event, CheckpointWritten):
             logged, stopped_early = event.version, False
         elif isinstance(event, RunContinued):

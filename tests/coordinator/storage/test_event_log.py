@@ -80,7 +80,7 @@ def test_events_are_numbered_lines_in_order(open_journal, tmp_path):
     assert [(line["seq"], line["resume"], line["event"]) for line in lines] == [(0, 0, "run_started"), (1, 0, "listening")]
     assert lines[1]["url"] == "http://ä"
     assert lines[0]["time"].endswith("Z")
-    assert journal.past == []
+    assert list(journal.past()) == []
 
 
 def test_numbers_without_a_json_form_are_null(open_journal, tmp_path):
@@ -92,7 +92,7 @@ def test_resume_counts_and_numbers_go_on(open_journal, tmp_path):
     for resume in range(3):
         journal = open_journal()
         assert journal.resume == resume
-        assert [event.seq for event in journal.past] == list(range(2 * resume))
+        assert [event.seq for event in journal.past()] == list(range(2 * resume))
         journal.append(make_event("listening"))
         journal.append(make_event("worker_left"))
     events = list(read_events(tmp_path / EVENTS))
@@ -124,7 +124,7 @@ def test_torn_last_line_is_cut_off(open_journal, tmp_path, torn):
 def test_log_that_is_one_torn_line_begins_anew(open_journal, tmp_path):
     (tmp_path / EVENTS).write_bytes(b'{"event":"run_st')
     journal = open_journal()
-    assert (journal.resume, journal.past) == (0, [])
+    assert (journal.resume, list(journal.past())) == (0, [])
     journal.append(make_event("run_started"))
     assert [event.event for event in read_events(tmp_path / EVENTS)] == ["run_started"]
 

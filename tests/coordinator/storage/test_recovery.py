@@ -138,9 +138,9 @@ def test_a_clock_jump_is_not_running_time(tmp_path, monkeypatch, jump):
         clocks = {"wall": clocks["wall"] + timedelta(seconds=60 + skipped), "monotonic": clocks["monotonic"] + 60}
     log.close()
     past = list(read_events(tmp_path / EVENTS))
-    assert event_log.active_seconds(past) == summarize(past, run_dir=tmp_path)["duration_s"] == 180
-    assert event_log.lost_seconds(past[:3]) == 60
+    assert event_log.running_times(past)[0] == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+    assert event_log.running_times(past[:3])[1] == 60
 
     reopen_run(tmp_path, continuations=1)
     past = list(read_events(tmp_path / EVENTS))
-    assert (event_log.active_seconds(past), event_log.lost_seconds(past)) == (0, 0)
+    assert event_log.running_times(past) == (0, 0)

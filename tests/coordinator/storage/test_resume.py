@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fedcore.coordinator.storage.event_log import active_seconds, lost_seconds
+from fedcore.coordinator.storage.event_log import running_times
 from support.events import make_event
 
 BEGAN = datetime(2026, 1, 31, 23, 59, tzinfo=UTC)
@@ -44,7 +44,7 @@ def log(*lines):
     ],
 )
 def test_only_the_time_of_running_coordinators_counts(lines, active):
-    assert active_seconds(log(*lines)) == pytest.approx(active)
+    assert running_times(log(*lines))[0] == pytest.approx(active)
 
 
 @pytest.mark.parametrize(
@@ -65,4 +65,4 @@ def test_only_the_time_of_running_coordinators_counts(lines, active):
     ],
 )
 def test_loss_clock_stands_while_nobody_runs_the_job(lines, lost):
-    assert lost_seconds(log(*lines)) == pytest.approx(lost)
+    assert running_times(log(*lines))[1] == pytest.approx(lost)

@@ -1,0 +1,1 @@
+"""A long study with three sites, under random faults."""

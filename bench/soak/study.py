@@ -1,0 +1,244 @@
+"""Run the study as administrators would: a coordinator and ``fedcore site run`` at each site, restarted like services of systemd.
+
+Each has a small disk of its own, and each site reaches the coordinator over a link that can break.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import random
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter, defaultdict
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import psutil
+import yaml
+from safetensors.numpy import load_file
+
+from bench.soak import task
+
+_FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
+_ENTRYPOINT = "task:SoakTask"
+_SITES = ("a", "b", "c")
+_FAULTS = ("site disk", "coordinator disk", "hang", "link", "link", "worker dies", "site dies", "coordinator dies")
+_QUIET_SHARE = 0.3
+"""The last part of the study has no faults, so that a leak would show in processes that live long."""
+_STUCK_SECONDS = 600.0
+_CLONE_NEWNS = 0x20000
+
+
+class Link:
+    """Forwards TCP connections, except while it is broken."""
+
+    def __init__(self, target: int) -> None:
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        self._target, self._broken_until = target, 0.0
+        self._open: set[socket.socket] = set()
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def break_for(self, seconds: float) -> None:
+        self._broken_until = time.monotonic() + seconds
+        for connection in list(self._open):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self) -> None:
+        while True:
+            threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
+
+    def _serve(self, near: socket.socket) -> None:
+        with suppress(OSError), near, socket.create_connection(("127.0.0.1", self._target)) as far:
+            if time.monotonic() >= self._broken_until:
+                self._open.add(near)
+                back = threading.Thread(target=_copy, args=(far, near), daemon=True)
+                back.start()
+                _copy(near, far)
+                back.join()
+        self._open.discard(near)
+
+
+def _copy(source: socket.socket, target: socket.socket) -> None:
+    with suppress(OSError):
+        target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        while piece := source.recv(2**16):
+            target.sendall(piece)
+    with suppress(OSError):
+        target.shutdown(socket.SHUT_RDWR)
+
+
+class Service:
+    """A process that is started again two seconds after it has failed."""
+
+    def __init__(self, arguments: list[str], folder: Path, log: Path, environment: dict[str, str]) -> None:
+        self._arguments, self.folder, self._log, self._environment = arguments, folder, log, environment
+        self._restart_at: float | None = None
+        self.starts = 0
+        self.process = self._start()
+
+    def _start(self) -> psutil.Popen:
+        self.starts += 1
+        with self._log.open("ab") as log:
+            return psutil.Popen([*_FEDCORE, *self._arguments], cwd=self.folder, env=self._environment, stdout=log, stderr=log)
+
+    def watch(self) -> None:
+        if self._restart_at is not None and time.monotonic() > self._restart_at:
+            self.process, self._restart_at = self._start(), None
+        elif self._restart_at is None and self.process.poll():
+            self._restart_at = time.monotonic() + 2
+
+    def descendants(self) -> list[psutil.Process]:
+        with suppress(psutil.Error):
+            return self.process.children(recursive=True)
+        return []
+
+    def stop(self) -> None:
+        for process in (*self.descendants(), self.process):
+            with suppress(psutil.Error):
+                process.kill()
+        self.process.wait()
+
+
+class Study:
+    """The processes, disks and links."""
+
+    def __init__(self, folder: Path, rounds: int, stack: ExitStack) -> None:
+        self.folder = folder
+        (folder / "code").mkdir()
+        shutil.copy(task.__file__, folder / "code")
+        self._environment = os.environ | {"PYTHONPATH": str(folder / "code"), "SOAK_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
+        for name in ("hub", *_SITES):
+            (folder / name).mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={16_000 + 40 * rounds}k", "tmpfs", folder / name], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", folder / name], check=True)
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port = probe.getsockname()[1]
+        self.links = [Link(port) for _ in _SITES]
+        key, sites = self._ask("hub", "site", "coordinator", "token.key").strip(), []
+        rule = {"name": "soak", "approval": "none", "entrypoint": _ENTRYPOINT, "limits": {"epochs": 1, "rounds": rounds}}
+        for index, name in enumerate(_SITES):
+            sites.append(yaml.safe_load(self._ask(name, "site", "init", name))[0] | {"indexes": str(index)})
+            (folder / name / "site.yaml").write_text(json.dumps({"hubs": [{"url": self.links[index].url, "key": key}], "jobs": [rule]}))
+        spec = {
+            "rounds": rounds,
+            "task": {"entrypoint": _ENTRYPOINT, "stallSeconds": 3},
+            "workload": {"policy": "fixed"},
+            "quorum": {"percent": 100},
+            "security": {"secureAggregation": {"mode": "required"}},
+            "workers": {"replicas": len(_SITES), "sites": sites},
+        }
+        job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "soak"}, "spec": spec}
+        (folder / "hub/job.yaml").write_text(json.dumps(job))
+        options = f"--job job.yaml --run-dir run --token-key token.key --host 127.0.0.1 --port {port} --metrics-port 0"
+        self.hub = self._start("hub", f"coordinator {options}", stack)
+        self.sites = [self._start(name, "site run", stack) for name in _SITES]
+        self._ballast: dict[Path, float] = {}
+
+    def _ask(self, name: str, *arguments: str) -> str:
+        return subprocess.run([*_FEDCORE, *arguments], cwd=self.folder / name, capture_output=True, text=True, check=True).stdout
+
+    def _start(self, name: str, command: str, stack: ExitStack) -> Service:
+        service = Service(command.split(), self.folder / name, self.folder / f"{name}.log", self._environment)
+        stack.callback(service.stop)
+        return service
+
+    @property
+    def version(self) -> int:
+        """Number of the latest global model."""
+        return max((int(path.stem) for path in self.folder.glob("hub/run/versions/[0-9]*.json")), default=0)
+
+    def watch(self) -> None:
+        for service in (self.hub, *self.sites):
+            service.watch()
+        for ballast in [path for path, until in self._ballast.items() if time.monotonic() > until]:
+            ballast.unlink(missing_ok=True)
+            del self._ballast[ballast]
+        for ballast in self._ballast:  # also take what the processes free
+            with suppress(OSError), ballast.open("ab", buffering=0) as file:
+                while file.write(bytes(2**20)):
+                    pass
+
+    def inject(self, fault: str, generator: random.Random) -> None:
+        index, seconds = generator.randrange(len(_SITES)), generator.uniform(0.2, 8)
+        site = self.sites[index]
+        if fault.endswith("disk"):
+            self._ballast[(site if fault == "site disk" else self.hub).folder / "ballast"] = time.monotonic() + seconds
+        elif fault == "hang":
+            (self.folder / f"hang-{index}").touch()
+        elif fault == "link":
+            self.links[index].break_for(seconds)
+        else:
+            for process in {"worker dies": site.descendants(), "site dies": [site.process], "coordinator dies": [self.hub.process]}[fault]:
+                with suppress(psutil.Error):
+                    process.kill()
+
+    def memory(self) -> dict[str, float]:
+        """Return the resident MB of the largest process of each kind."""
+        kinds = {
+            "coordinator": [self.hub.process],
+            "site": [site.process for site in self.sites],
+            "worker": [process for site in self.sites for process in site.descendants()],
+        }
+        with suppress(psutil.Error, ValueError):
+            return {kind: max(process.memory_info().rss for process in processes) / 1e6 for kind, processes in kinds.items()}
+        return {}
+
+
+def measure_study(rounds: int, faults: int, seed: int, keep: Path | None) -> dict[str, Any]:
+    """Return whether each model equals that of a plain loop, and the memory in the last tenth of the rounds relative to the first."""
+    if sys.platform != "linux" or ctypes.CDLL(None).unshare(_CLONE_NEWNS):
+        raise SystemExit("the soak mounts small disks in a namespace of its own, which only root on Linux can")
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+    generator, began = random.Random(seed), time.monotonic()
+    plan = sorted((generator.randint(1, int(rounds * (1 - _QUIET_SHARE))), _FAULTS[n % len(_FAULTS)]) for n in range(faults))
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        study = Study(folder, rounds, stack)
+        if keep is not None:
+            stack.callback(shutil.copytree, folder, keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("ballast", "*.key"))
+        memory = _run(study, list(plan), generator, rounds)
+        expected = task.reference(rounds)
+        seen = [line.split() for path in folder.glob("seen-*") for line in path.read_text().splitlines()]
+        finals = [*folder.glob("hub/run/model.safetensors"), *folder.glob("?/site/*/model.safetensors")]
+        seen += [[str(rounds), task.digest(load_file(path)["model"])] for path in finals]
+        first, last = ({kind: median(values) for kind, values in memory[tenth].items()} for tenth in (min(memory), max(memory)))
+        return {
+            "rounds": study.version,
+            "completed": study.hub.process.poll() == 0,
+            "seconds": round(time.monotonic() - began),
+            "faults": dict(Counter(fault for _, fault in plan)),
+            "coordinator_starts": study.hub.starts,
+            "models_checked": len({version for version, _ in seen}),
+            "models_wrong": len({version for version, found in seen if found != expected[int(version)]}),
+            "sites_with_final_model": len(list(folder.glob("?/site/*/model.safetensors"))),
+            "memory_mb": {kind: [round(first[kind]), round(last[kind])] for kind in first},
+            "ratio": round(max(last[kind] / first[kind] for kind in first), 3),
+        }
+
+
+def _run(study: Study, plan: list[tuple[int, str]], generator: random.Random, rounds: int) -> dict[int, dict[str, list[float]]]:
+    """Inject each fault when its round has come, until the coordinator has succeeded. Return samples of memory by tenth of the rounds."""
+    memory: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    version, moved_at = 0, time.monotonic()
+    while study.hub.process.poll() != 0 and time.monotonic() < moved_at + _STUCK_SECONDS:
+        time.sleep(generator.uniform(0.02, 0.1))
+        study.watch()
+        if (now := study.version) != version:
+            version, moved_at = now, time.monotonic()
+            for kind, megabytes in study.memory().items() if version < rounds else ():
+                memory[10 * version // rounds][kind].append(megabytes)
+        if plan and plan[0][0] <= version:
+            print(f"round {version}: {plan[0][1]}", file=sys.stderr)
+            study.inject(plan.pop(0)[1], generator)
+    return memory

@@ -1,0 +1,60 @@
+"""The task of the soak. Each model depends on all earlier ones and on each site's state, and all sums are exact in floating point."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import threading
+from pathlib import Path
+
+import numpy as np
+
+from fedcore.tasks import Context, Trained, Weights, Work
+
+SAMPLES = (10, 20, 34)
+VALUES = 2000
+
+
+def step(model: np.ndarray, state: np.ndarray, index: int, round_number: int) -> np.ndarray:
+    """Return a site's model after a round, and update its state in place."""
+    state[...] = (3 * state + np.floor(np.roll(model, index + 1)) + round_number + np.arange(VALUES)) % 1021
+    return (np.floor(model / 2) + state).astype(np.float32)
+
+
+def digest(model: np.ndarray) -> str:
+    return hashlib.sha256(model.tobytes()).hexdigest()[:16]
+
+
+def reference(rounds: int) -> list[str]:
+    """Return the digest of each global model, from a plain loop."""
+    model, states = np.zeros(VALUES, np.float32), np.zeros((len(SAMPLES), VALUES))
+    digests = [digest(model)]
+    for number in range(1, rounds + 1):
+        trained = [step(model, state, index, number) for index, state in enumerate(states)]
+        model = np.average(trained, axis=0, weights=np.array(SAMPLES, float)).astype(np.float32)
+        digests.append(digest(model))
+    return digests
+
+
+class SoakTask:
+    """Notes each global model that it gets, and hangs once when it is told to."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._folder = context, Path(os.environ["SOAK_FOLDER"])
+        context.state["state"] = np.zeros(VALUES)
+
+    def samples(self) -> int:
+        return SAMPLES[self._context.index]
+
+    def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - the signature of the method
+        return {"model": np.zeros(VALUES, np.float32)}
+
+    def train(self, weights: Weights, work: Work) -> Trained:
+        index = self._context.index
+        with (self._folder / f"seen-{index}").open("a") as seen:
+            seen.write(f"{work.round - 1} {digest(weights['model'])}\n")
+        model = step(weights["model"], self._context.state["state"], index, work.round)
+        if (order := self._folder / f"hang-{index}").exists():
+            order.unlink()
+            threading.Event().wait()
+        return Trained({"model": model}, self.samples())
