@@ -186,7 +186,7 @@ class Api:
             name=self._job,
             coordinator_key=hub.public,
             code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
-            phase=str(engine.phase),
+            phase=str(engine.phase_for(site.name)),
             restarts=self._runtime.event_log.resume,
             contested=self._contested[site.name],
         )

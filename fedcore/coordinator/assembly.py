@@ -19,7 +19,7 @@ from fedcore.secure_aggregation.rounds import SecureRounds
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from fedcore.engine.checkpoint import EngineState
     from fedcore.engine.feature import Feature
@@ -41,6 +41,7 @@ def build_engine(
     held: HeldSum | None = None,
     rollbacks: int = 0,
     curator: Curator | None = None,
+    kind: Callable[..., Engine] = Engine,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -66,6 +67,8 @@ def build_engine(
         How often the run has gone back to an earlier global model.
     curator : Curator, optional
         Required with client-level privacy. The aggregator must use the same one.
+    kind : callable, optional
+        Creates the engine from the arguments of `Engine`.
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
@@ -84,7 +87,7 @@ def build_engine(
             features.append(ShareLimit(state, spec.aggregation.max_share))
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
-    engine = Engine(state, protocol, features, now, active_seconds=active_seconds)
+    engine = kind(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
         engine.restore(saved, now, lost_seconds, evaluations)
     return engine

@@ -81,6 +81,8 @@ class CoordinatorOptions(ServerOptions):
     """Address for that port. It has no TLS, and only the live page needs a token, so protect it with a firewall or network policy."""
     tracker: Annotated[tuple[str, ...], BeforeValidator(_split_names)] = ()
     """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate several with commas."""
+    delivery_seconds: float | None = Field(None, ge=0)
+    """After success, wait this long for sites that were away, and give them the final model. Default: 30 days, or 0 in a pod."""
     strategy_socket: Path | None = None
     """Socket of a running fedcore strategy. By default, the coordinator starts one, which imports from FEDCORE_JOB_DIR too."""
     attempt: int = Field(1, ge=1)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 _TERMINATION_BYTES = 4096
 """Maximum length of a termination message that the kubelet keeps."""
+_LISTED_SITES = 32
 
 
 class ResultWriter:
@@ -68,6 +69,7 @@ class ResultWriter:
                 "rounds": summary["rounds_completed"],
                 "metrics": summary["metrics"] or {},
                 **_selection(summary),
+                **({"undelivered": summary["sites_undelivered"][:_LISTED_SITES]} if "sites_undelivered" in summary else {}),
                 "artifact": MODEL,
                 **self._model_digest(),
             }

@@ -25,7 +25,7 @@ class Delivery(Engine):
 
     Parameters
     ----------
-    state, protocol, features, now
+    state, protocol, features, now, active_seconds
         See `Engine`.
     sites : collection of str
         Names of the sites to wait for.
@@ -45,8 +45,9 @@ class Delivery(Engine):
         sites: Collection[str],
         end: EndRequest,
         seconds: float,
+        active_seconds: float = 0.0,
     ) -> None:
-        super().__init__(state, protocol, features, now)
+        super().__init__(state, protocol, features, now, active_seconds=active_seconds)
         self._waiting = set(sites)
         self._end = end
         self._until = now + seconds

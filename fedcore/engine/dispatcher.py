@@ -439,7 +439,8 @@ class Dispatcher:
         if state.round_open:
             self.training.record_aborted(now)
         end = msg.JobEnd(Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED, *ending, EXIT_CODE[ending.reason])
-        state.record(RunFinished(phase=end.phase, reason=str(end.reason), message=end.message, exit_code=end.exit_code))
+        finished = RunFinished(phase=end.phase, reason=str(end.reason), message=end.message, exit_code=end.exit_code)
+        state.record(finished.model_copy(update={"undelivered": state.undelivered}) if state.undelivered else finished)
         state.enter(Stage.ENDED)
         state.end = end
         state.emit(end)

@@ -160,6 +160,8 @@ class Engine(Driver):
     def _end_final(self, now: float) -> None:
         state = self.state
         if self.stage is Stage.FINISHING:
+            away = self.dispatcher.final.away
+            state.undelivered = tuple(site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots))
             state.stop(*(state.early_success or EndRequest(EndReason.COMPLETED, "")))
             return
         if not self._is_evaluated:  # after a restart, fewer workers may have answered than before it

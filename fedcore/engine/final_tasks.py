@@ -49,6 +49,8 @@ class FinalTasks:
         """By index: those of the round protocol's exchange, which say nothing about a single worker."""
         self.unfinished: dict[int, str] = {}
         """By index: why a worker could not finish."""
+        self.stop_reason = ""
+        """If set, a worker that has answered is told to stop for this reason, instead of waiting for the others."""
 
     def begin(self, kind: TaskKind, indexes: Iterable[int], now: float) -> None:
         """Order these workers to evaluate the current global model, or to finish with it."""
@@ -75,9 +77,17 @@ class FinalTasks:
         is_out = {index for index in suspended if (worker := self._state.members.at(index)) is None or not worker.live}
         return (index for index in self._pending if index < workers.replicas and index not in is_out)
 
+    @property
+    def away(self) -> set[int]:
+        """Workers that have not answered, except those that are known not to do this kind of task."""
+        registered = {index: self._state.members.at(index) for index in self._awaited}
+        return {index for index, worker in registered.items() if worker is None or worker.preparing or self._kind in worker.kinds}
+
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the order of a worker that is waiting for one, and note it as sent."""
         state = self._state
+        if self.stop_reason and worker.index not in self.away:
+            return TaskOrder(kind=TaskKind.STOP, reason=self.stop_reason)
         if worker.index not in self._pending:
             return None
         if self._protocol.members is not None:

@@ -124,6 +124,8 @@ class SharedState:
         """Time limit of a stage in seconds, if it is not ``quorum.roundTimeoutSeconds``."""
         self.early_success: EndRequest | None = None
         """Set if training has stopped before the last round, but the job succeeds."""
+        self.undelivered: tuple[str, ...] = ()
+        """Sites that were away when the final model was handed out."""
         self.pending_end: EndRequest | None = None
         self.end: msg.JobEnd | None = None
         self.changed = False

@@ -59,6 +59,8 @@ APPROVALS = "approvals.json"
 """The site's approvals by job ID, as written by ``fedcore site approve``."""
 AUDIT = "audit.jsonl"
 REPORT = "report.json"
+EARLIER_MODEL = "earlier-model.safetensors"
+"""What was the final model until the run was continued."""
 _POLL_SECONDS = 5.0
 """Interval between polls of a hub."""
 _LOOK_SECONDS = 1.0
@@ -66,6 +68,8 @@ _LOOK_SECONDS = 1.0
 _SCAN_SHARE = 0.05
 """Largest share of the time that is spent looking for changes in a project, which may have a million files of data."""
 _CODE_CHANGED = "the installed code has changed since it was approved"
+_DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
+_ROLLED_BACK = "the coordinator says that it has to repeat rounds"
 _KILL_SECONDS = 25.0
 """Time that workers have to stop. It is longer than they take, and shorter than the 30 s that Kubernetes and systemd grant."""
 _RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60)
@@ -175,7 +179,7 @@ def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval 
     if rule.approval == "none" and not deviated:
         return SiteDecision("approved", rule=rule)
     if deviated and (approval is None or approval.at < deviated):
-        return SiteDecision("waiting", "its worker has refused what the coordinator asked for; see the audit log")
+        return SiteDecision("waiting", _DEVIATED)
     if approval is None:
         return SiteDecision("waiting", "nobody has approved it yet")
     if approval.spec_sha256 != offer.spec_sha256:
@@ -323,8 +327,14 @@ class _Job:
     """Set if the files that a worker needs to start could not be written."""
     result: str = ""
     """How the job has ended, as its coordinator has told a worker."""
+    just_ended: bool = False
+    """Whether the hub's next answer may be older than that."""
+    restarts: int = 0
+    """`Offer.restarts` when a worker was last started, or when the hub said that the job has ended. A higher number continues the job."""
     deviated: float = 0.0
     """When a worker last refused what the coordinator asked for, in seconds since 1970."""
+    rollbacks: dict[int, str] = field(default_factory=dict)
+    """By index: the rollback that a worker has refused. It is not started again without an approval, which then covers that."""
     policy: str = ""
     """The policy of its workers, as JSON; empty if none may run."""
     relay: RelaySettings | None = None
@@ -473,7 +483,7 @@ class SiteRunner:
             reported = (self._directory / name / REPORT).exists()
             over = reported or (offer.phase in {Phase.SUCCEEDED, Phase.FAILED} and not job.running)
             if over and job.state != "ended":
-                job.state, job.why = "ended", offer.phase
+                job.state, job.why, job.restarts = "ended", offer.phase, offer.restarts
                 if (self._directory / name).is_dir() and not reported:  # no worker was running to learn of the end
                     job.result = after_stop(offer.phase).message
                     self._conclude(job)
@@ -505,13 +515,21 @@ class SiteRunner:
         job.next_scan = started + seconds if seconds > _POLL_SECONDS else 0.0
 
     def _reopen(self, job: _Job) -> None:
-        """Take part again in a run that has failed and been resumed, such as after a correction of its strategy."""
-        file = self._directory / job.id / REPORT
-        if job.offer.restarts and job.offer.phase not in {Phase.SUCCEEDED, Phase.FAILED} and file.exists():
-            report = json.loads(file.read_bytes())
-            if report["result"].endswith(Phase.FAILED) and job.offer.restarts > report.get("coordinatorRestarts", 0):
-                file.unlink()
-                job.state = job.why = job.result = job.policy = ""
+        """Take part again in a run that is continued after its end, or whose final model is still to be delivered."""
+        folder, is_fresh, job.just_ended = self._directory / job.id, not job.just_ended, False
+        if not is_fresh or job.running or job.offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
+            return
+        try:
+            restarts = json.loads((folder / REPORT).read_bytes()).get("coordinatorRestarts", 0)
+        except FileNotFoundError:
+            restarts = job.restarts if job.state == "ended" or job.result else None
+        except ValueError:
+            restarts = 0
+        if restarts is not None and job.offer.restarts > restarts:
+            with suppress(FileNotFoundError):
+                (folder / MODEL).replace(folder / EARLIER_MODEL)
+            (folder / REPORT).unlink(missing_ok=True)
+            job.state = job.why = job.result = job.policy = ""
 
     def _check_contested(self, job: _Job, offer: Offer) -> None:
         """Warn the site if someone else uses its key. Its own workers can be refused only shortly after they start."""
@@ -540,6 +558,9 @@ class SiteRunner:
             decision = decide(policy, offer, job.installed, approval, started=self._started, deviated=job.deviated)
         if decision.why == _CODE_CHANGED and approval is not None and approval.files:
             decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
+        if decision.why == _DEVIATED and job.rollbacks:
+            first = min(int(name.partition(":")[2]) for name in job.rollbacks.values())
+            decision = decision._replace(why=f"{_ROLLED_BACK}, from round {first} on; a second sum of a round may reveal more than one")
         decision = self._check_partners(job, decision)
         self._set_state(job, decision)
         wanted = ""
@@ -628,6 +649,8 @@ class SiteRunner:
         arguments += [] if (ca_file := settings.ca_file or job.hub.ca_file) is None else ["--ca-file", str(ca_file.absolute())]
         arguments += ["--insecure"] if settings.insecure else []
         arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []  # one copy is enough
+        arguments += ["--approve-rollback", job.rollbacks[index]] if index in job.rollbacks else []
+        job.restarts = offer.restarts
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._directory)}
         log = folder / f"{worker}.log"
         self._monitor.start(worker, arguments, variables, log=log, termination=folder / f"{worker}.end", job=job.id)
@@ -642,13 +665,15 @@ class SiteRunner:
         self._supervise(job, exited)
         log_event("worker_ended", job=job.offer.name, worker=exited.name, reason=exited.reason or None, message=exited.message or None)
         if exited.reason == ExitReason.STOPPED:
-            job.result = exited.message
+            job.result, job.just_ended = exited.message, True
         if job.result:
             if not job.running:
                 with suppress(OSError):  # `_look` tries again
                     self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
-            job.deviated = time.time()
+            job.deviated, job.rollbacks = time.time(), {}
+        elif exited.cause == Cause.ROLLBACK.name:
+            job.deviated, job.rollbacks[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
         elif exited.exit_code and not job.supervisor.interrupted:
             index, trouble = _index(exited.name), Trouble.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:  # that follows each crash, and would hide its cause
@@ -692,7 +717,7 @@ class SiteRunner:
             "parameters": offer.parameters,
             "ended": datetime.now(UTC).isoformat(timespec="seconds"),
             "result": job.result,
-            "coordinatorRestarts": offer.restarts,
+            "coordinatorRestarts": job.restarts,
             "rounds": len({line["round"] for line in updates if line.get("round")}),
             "model": kept,
             "updates": [{name: value for name, value in line.items() if name not in {"event", "job", "id"}} for line in updates],
