@@ -26,6 +26,7 @@ from fedcore.process.log import log_event, log_repeated
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
+    DEFAULT_MAX_INITIAL_BYTES,
     DIGEST_HEADER,
     INLINE_LIMIT_BYTES,
     MAX_SAMPLES,
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
 
 _MAX_EXTRA_BYTES = 2**20
 """How much longer an upload may be than the limit, because programs write safetensors headers differently."""
-_MAX_INITIAL_BYTES = 64 * 2**30
 _STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Result.REJECTED: 422}
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
@@ -299,12 +299,13 @@ class Api:
             text = f"{COMPRESSION_HEADER}: {compression[:20]} is not valid for this job, whose transport.upload is {spec.transport.upload}"
             return UploadRefusal(400, UploadReply(result="bad_request", reason=text))
         if version is None:
-            codec, limit, source = PLAIN, _MAX_INITIAL_BYTES, "the coordinator"
+            codec, limit = PLAIN, spec.workers.max_initial_bytes or DEFAULT_MAX_INITIAL_BYTES
+            allowed = f"the job allows {limit}; if the model is meant to be this large, raise spec.workers.maxInitialBytes"
         else:
             limit, source = runtime.aggregator.size_limit(codec)
-        if length > limit + _MAX_EXTRA_BYTES:
-            too_long = Rejected(Rejection.LENGTH, f"{length} bytes; {source} allows {limit}")
-            return self._reject(session, round_number, too_long, 0, status=413)
+            limit, allowed = limit + _MAX_EXTRA_BYTES, f"{source} allows {limit}"
+        if length > limit:
+            return self._reject(session, round_number, Rejected(Rejection.LENGTH, f"{length} bytes; {allowed}"), 0, status=413)
         try:
             file = runtime.spool.take(length if not compression or version is None else version.layout.file_bytes)
         except OSError as error:

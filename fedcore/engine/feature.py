@@ -38,6 +38,14 @@ class Feature:
         """Return why the job cannot use a worker, or an empty string."""
         return ""
 
+    def deferral(self, hello: Hello) -> str:
+        """Return why a worker that is not refused has to try again later, or an empty string."""
+        return ""
+
+    def evictions(self) -> Iterable[tuple[Worker, str]]:
+        """Return the workers that have to register again because of another's registration, each with the reason."""
+        return ()
+
     def redact_hello(self, hello: Hello) -> Hello:
         """Return a registration that was not refused, without what the job must not publish."""
         return hello

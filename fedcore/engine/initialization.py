@@ -72,7 +72,8 @@ class Initialization:
         if worker.index != self._chosen or TaskKind.INIT not in worker.kinds:
             return None
         work = WorkOrder(epochs=0, deadline_seconds=self._state.remaining_seconds(now))
-        return TaskOrder(kind=TaskKind.INIT, work=work, seed=init_seed(self._state.spec.seed), layout_only=self._layout_only)
+        seed, max_bytes = init_seed(self._state.spec.seed), self._state.spec.workers.max_initial_bytes
+        return TaskOrder(kind=TaskKind.INIT, work=work, seed=seed, layout_only=self._layout_only, max_bytes=max_bytes)
 
     def adopt(self, upload: str) -> None:
         """Store version 0, see `AdoptInitial`."""

@@ -157,7 +157,7 @@ class Members:
         """Decide on a registration."""
         if hello.protocol != PROTOCOL:
             return Fault(FaultCode.BAD_REQUEST, f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}")')
-        index = self._find_index(hello)
+        index = self.find_index(hello)
         if isinstance(index, Fault):
             return index
         refused = self._refusal(hello, index)
@@ -201,7 +201,8 @@ class Members:
         self.live_count += worker.live and trains
         return Registration(worker, kind, known.session if known is not None else "")
 
-    def _find_index(self, hello: Hello) -> int | Fault:
+    def find_index(self, hello: Hello) -> int | Fault:
+        """Return the index that a worker would get."""
         if hello.index is not None:
             if hello.index < self.replicas:
                 return hello.index

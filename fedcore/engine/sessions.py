@@ -57,6 +57,8 @@ class Sessions:
         features = features_for(self._features, state, event.hello.index)
         if refusal := next(filter(None, (feature.refusal(event.hello) for feature in features)), ""):
             return msg.Fault(FaultCode.BAD_REQUEST, refusal)
+        if deferral := next(filter(None, (feature.deferral(event.hello) for feature in features)), ""):
+            return msg.Fault(FaultCode.BUSY, deferral)
         hello = event.hello
         for feature in features:
             hello = feature.redact_hello(hello)
@@ -76,6 +78,8 @@ class Sessions:
         welcome = make_welcome(state.spec, state.run_id, worker)
         for feature in features:
             welcome = feature.on_register(hello, welcome)
+            for other, reason in feature.evictions():
+                self.remove(other, reason, now)
         return welcome
 
     def _admit(self, worker: Worker, kind: str) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.flower.errors import FlowerAppError
 from fedcore.flower.inspection import inspect_server_app
 from fedcore.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject, check_flwr_version
+from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.field_schema import show_field
 from fedcore.spec.loading import Draft, InvalidJobError, Problem, apply
@@ -119,6 +120,7 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
         "strategy:timeoutSeconds": _WEEK,  # Flower does not limit the time of a ServerApp
         "rounds": settings.rounds * (2 if evaluate else 1),
         "workers:replicas": nodes,
+        "workers:maxSamples": None if is_stock else MAX_SAMPLES,  # the app weights the updates itself, so no count is out of proportion
         "workload:policy": "fixed",
         "quorum:percent": 100,
         "quorum:workersPerRound": train if train < nodes else None,

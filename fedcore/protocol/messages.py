@@ -57,6 +57,8 @@ MAX_ANSWER_BYTES = 2 * 2**20
 """Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters of parameters."""
 MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
+DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
+"""Largest initial weights that a worker may upload by default: about 500 million float32 values."""
 MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining a task."""
 BUDGET_SPENT = "privacy_budget_spent"
@@ -428,6 +430,8 @@ class TaskOrder(Message):
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are needed, so the tensors may be empty."""
+    max_bytes: int | None = Field(None, ge=1)
+    """For init: the size limit of the upload, if it is not `DEFAULT_MAX_INITIAL_BYTES`. A relay applies it to its devices."""
     baseline: BaselineOrder | None = None
     """For finish, with ``evaluation.baselines``."""
     rollbacks: int | None = None

@@ -11,6 +11,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.driver import Driver
 from fedcore.engine.features.sample_limits import SampleLimits
+from fedcore.engine.features.sample_ratio import SampleRatio
 from fedcore.engine.round import Answered
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import FINAL_STAGES, SharedState, Stage
@@ -45,7 +46,8 @@ class RelayEngine(Driver):
     def __init__(self, spec: Spec, history: CountedUpdates, now: float) -> None:
         state = self.state = SharedState(spec, history.run_id, now)
         self.history = history
-        self.dispatcher = Dispatcher(state, PlainRounds(state), [SampleLimits(state)], lambda _version: {}, now)
+        features = [SampleLimits(state), SampleRatio(state, "the relay's --max-samples")]
+        self.dispatcher = Dispatcher(state, PlainRounds(state), features, lambda _version: {}, now)
         self._order = TaskOrder(kind=TaskKind.WAIT)
         if spec.strategy is not None and spec.strategy.methods != ("train",):  # a sum needs all devices, and their samples must be known
             state.needed = range(spec.workers.replicas)
@@ -95,6 +97,8 @@ class RelayEngine(Driver):
         state.needed = range(devices) if needs_all else None
         state.spec = self.spec.model_copy(update={"task": self.spec.task.model_copy(update={"stall_seconds": order.stall_seconds})})
         if model is None:
+            workers = self.spec.workers.model_copy(update={"max_initial_bytes": order.max_bytes})
+            state.spec = self.spec.model_copy(update={"workers": workers})
             dispatcher.initialization.begin(now, layout_only=order.layout_only)
             return dispatcher.run(self._advance, now)
         self.history.resolve(model.version if order.counted is None else order.counted, devices)

@@ -42,7 +42,7 @@ class RelayOptions(WorkerOptions, ServerOptions):
     max_norm: float | None = Field(None, gt=0, allow_inf_nan=False)
     """Reject a device's update if the L2 norm of its delta is larger."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
-    """Refuse a device that claims more samples."""
+    """Refuse a device that claims more samples. Default: 1,000 times those of all other devices together."""
     insecure: bool = False
     """Allow plain HTTP to the coordinator, and devices without tokens or TLS. Anyone who can reach the port can then join."""
     entrypoint: str = ""

@@ -408,7 +408,12 @@ class Workers(Model):
     """The code that the sites must have. Can be changed while the job runs."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker's weight in the mean,
-    which a dishonest worker could otherwise dominate. If unset, there is no limit.
+    which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all
+    others together, unless ``aggregation.maxShare`` is set or the mean is not weighted by samples.
+    """
+    max_initial_bytes: int | None = Field(None, ge=1, le=2**40)
+    """Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that
+    the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, 2147483648 (2 GiB).
     """
     max_restarts_per_worker: int = Field(3, ge=0, le=100)
     """Number of times a worker is restarted after failures. Disruptions, such as an eviction or a lost node, do not count."""

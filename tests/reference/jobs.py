@@ -32,7 +32,7 @@ OPTIONS = {
     "workers.replicas": [1, 2, 3, 5, 6],
     "workers.evaluators": [1, 2],
     "workers.sites": [True],
-    "workers.maxSamples": [200],
+    "workers.maxSamples": [200, 2_000_000],
     "quorum.percent": [50, 75],
     "quorum.minWorkers": [2],
     "quorum.graceSeconds": [0, 10],
@@ -88,6 +88,7 @@ NOT_DRAWN = {
     "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
     "privacy.delta": "it changes only the noise, which is secret",
     **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
+    "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
     "metrics.perWorker": "it selects Prometheus metrics",
     "metrics.lingerSeconds": "it applies after the end",
@@ -131,7 +132,7 @@ _CHANCES = {
     "privacy.revealMetrics": 0.5,
 }
 """How often a field is set, if not in a quarter of the jobs."""
-_TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "diverges": 0.3}
+_TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "miscounts": 0.25, "diverges": 0.3}
 _PARAMETERS = {"learningRate": "0.3", "momentum": "0.5", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"}
 _STOPS_ON_TEST_SET = [("workers.evaluators", 1), ("evaluation.metric", "test_loss"), ("evaluation.patience", 1)]
 STOP_EARLY = {"evaluation.patience": 1, "evaluation.minDelta": 1e9}
@@ -253,9 +254,12 @@ def draw(seed):
     if job.per_round <= needed:  # no client can be spared
         traits -= (
             {"empty", "diverges"}
-            | ({"oversized"} if job.max_client_samples < math.inf else set())
+            | ({"oversized"} if job.max_client_samples < 250 else set())
+            | (set() if 1_000_000 < job.max_client_samples < math.inf else {"miscounts"})
             | ({"outlier"} if job.max_norm or job.max_change < math.inf else set())
         )
+    if job.private or job.max_share:  # the task would list all its patients, and the reference try all caps
+        traits -= {"miscounts"}
     if job.simulated and "diverges-once" in traits:  # a simulated client has no second try
         traits ^= {"diverges-once"}
     if job.algorithm == "concat":  # it accepts NaN

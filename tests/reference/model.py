@@ -385,6 +385,14 @@ def weight_cap(samples, max_share):
     return next((cap for cap in caps if cap <= share * sum(min(cap, one) for one in samples)), min(samples))
 
 
+def is_out_of_proportion(job, client, everyone):
+    """Return whether a worker is refused for claiming more than 1,000 times the samples of all others. An explicit limit allows that."""
+    is_weighted = job.algorithm not in {"sum", "concat", "trimmedmean"} and not job.client_private
+    others = sum(one.samples for one in everyone) - client.samples
+    is_unlimited = job.max_share is None and job.max_client_samples == math.inf
+    return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
+
+
 def scaled_tensors(job, model, start_file):
     """Return the names of the tensors that secure aggregation rounds: the largest floats, for which the exact bytes do not suffice."""
     stored = model if job.strategy else start_file or model  # ties follow the order of the file, which widening a tensor does not change
@@ -499,6 +507,7 @@ def run(job, create_task, timing, start_file, relays, secrets):
     """
     everyone = [Relay(job, i, create_task, relays[i]) if i in relays else Client(job, i, create_task) for i in range(job.clients)]
     clients = {client.index: client for client in everyone if 0 < client.samples <= job.max_client_samples}
+    clients = {index: client for index, client in clients.items() if not is_out_of_proportion(job, client, everyone)}
     model, trained = initial_model(job, clients[min(clients)].task, start_file)
     evaluators = [Client(job, job.clients + number, create_task) for number in range(job.evaluators)]
     result, optimizer_state, late = Result([model], clients=clients), {}, []

@@ -26,6 +26,7 @@ TRAITS = {
     "fewer-samples": "trains on fewer samples than it has registered",
     "empty": "the odd client has no samples",
     "oversized": "the odd client has more samples than workers.maxSamples allows, if that is set",
+    "miscounts": "the odd client claims a million samples, unless it is empty or oversized",
     "diverges": "the odd client returns NaN in round 2, whenever it trains",
     "outlier": "the odd client takes a huge step in round 2",
     "diverges-once": "the odd client returns NaN the first time that it trains in round 2",
@@ -69,7 +70,7 @@ class AwkwardTask:
     def _own_samples(self):
         if self.odd and self.traits & {"empty", "oversized"}:
             return 0 if "empty" in self.traits else 250
-        return SAMPLES[self.index]
+        return 1_000_000 if self.odd and "miscounts" in self.traits else SAMPLES[self.index]
 
     def eval_samples(self):
         is_empty = not self.context.evaluate_only and not self.samples()

@@ -397,11 +397,20 @@ spec:
                   maxSamples:
                     description: 'Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker''s weight in the mean,
 
-                      which a dishonest worker could otherwise dominate. If unset, there is no limit.'
+                      which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all
+
+                      others together, unless ``aggregation.maxShare`` is set or the mean is not weighted by samples.'
                     type: integer
                     minimum: 1
                     maximum: 536870912
                     exclusiveMaximum: true
+                  maxInitialBytes:
+                    description: 'Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that
+
+                      the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, 2147483648 (2 GiB).'
+                    type: integer
+                    minimum: 1
+                    maximum: 1099511627776
                   maxRestartsPerWorker:
                     description: Number of times a worker is restarted after failures. Disruptions, such as an eviction or a lost node, do not count.
                     type: integer

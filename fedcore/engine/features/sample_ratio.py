@@ -1,0 +1,125 @@
+"""Refuse a worker that claims far more samples than all others together, which is usually a mistake such as counting bytes.
+
+The verdict depends on the claims of all workers, not on their order: until all are known, such a worker only waits.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.engine.feature import Feature
+from fedcore.engine.state import EndRequest
+from fedcore.protocol.reasons import EndReason
+from fedcore.text import first_names
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.round import Round
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.messages import Hello, Welcome
+
+MAX_RATIO = 1000
+
+
+class SampleRatio(Feature):
+    """Compares each claim with the sum of the others. A worker whose samples the job limits explicitly is exempt.
+
+    Parameters
+    ----------
+    state : SharedState
+    setting : str
+        Name of that limit, for messages.
+    """
+
+    def __init__(self, state: SharedState, setting: str = "spec.workers.maxSamples") -> None:
+        super().__init__(state)
+        self._setting = setting
+        self._claims: dict[int, int] = {}
+        """By index: the last claim, even if its worker was refused or is absent."""
+        self._counted_late: set[int] = set()
+        """Workers that learn their samples only by training. Their claim is the largest count that they have reported."""
+
+    def refusal(self, hello: Hello) -> str:
+        """Refuse a worker whose claim is out of proportion to those of all others."""
+        index = self._suspect(hello)
+        return "" if index is None or self._missing(index) else self._describe("this worker", hello.samples)
+
+    def deferral(self, hello: Hello) -> str:
+        """Let it wait if the claims that are still missing could change the verdict."""
+        index = self._suspect(hello)
+        if index is None or self._counted_late - self._claims.keys():  # those can report only if rounds take place
+            return ""
+        return f"waiting for {first_names(self._missing(index), 3)} to register, because so far {self._describe('it', hello.samples)}"
+
+    def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
+        """Record the claim of a worker that has loaded its data."""
+        if hello.samples_unknown:
+            self._counted_late.add(welcome.index)
+        elif hello.samples:
+            self._counted_late.discard(welcome.index)
+            self._claims[welcome.index] = hello.samples
+        return welcome
+
+    def evictions(self) -> Iterable[tuple[Worker, str]]:
+        """Return the worker that would have to wait or be refused if it registered now."""
+        index = max(self._claims, key=self._claims.__getitem__, default=None)
+        worker = None if index is None or index in self._counted_late else self.state.members.at(index)
+        if worker is None or self._counted_late - self._claims.keys() or not self._is_excessive(worker.index, worker.samples):
+            return ()
+        return [(worker, f"it claims more than {MAX_RATIO:,} times the samples of the others")]
+
+    def check_close(self, current: Round) -> EndRequest | None:
+        """Fail a round in which late counts reveal such a claim. Its update is already in the sum, which must not become a global model."""
+        if not self._counted_late:
+            return None
+        samples = {index: current.results[index].samples for index in current.counted}
+        self._claims |= {index: max(samples[index], self._claims.get(index, 0)) for index in self._counted_late & samples.keys()}
+        index = max(samples, key=samples.__getitem__)
+        if not self._is_excessive(index, samples[index]) or self._missing(index):
+            return None
+        return EndRequest(EndReason.UPDATES_REJECTED, self._describe(self._name(index), samples[index]))
+
+    def save(self) -> dict[str, Any]:
+        """Save the claims, so that the verdict does not depend on who returns first after a restart."""
+        return {"claims": {str(index): samples for index, samples in self._claims.items()}, "counted_late": sorted(self._counted_late)}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Read the claims."""
+        self._claims = {int(index): samples for index, samples in saved.get("claims", {}).items()}
+        self._counted_late = set(saved.get("counted_late", ()))
+
+    def _suspect(self, hello: Hello) -> int | None:
+        """Return the index of a worker whose claim is out of proportion to the known ones. Record the claim, for judging the others."""
+        index = self.state.members.find_index(hello)
+        if not isinstance(index, int) or hello.samples_unknown or not self._is_excessive(index, hello.samples):
+            return None
+        holder = self.state.members.at(index)
+        if holder is None or not holder.live:
+            self._claims[index] = hello.samples
+        return index
+
+    def _is_excessive(self, index: int, samples: int) -> bool:
+        workers = self.state.spec.workers
+        if samples <= MAX_RATIO or workers.sample_limit(index) is not None:
+            return False
+        trainers = workers.trainers
+        return 0 < MAX_RATIO * sum(claim for other, claim in self._claims.items() if other != index and other < trainers) < samples
+
+    def _missing(self, index: int) -> list[str]:
+        """Return the names of the other workers whose claims are still to come."""
+        workers = self.state.spec.workers
+        suspended = {slot for site in workers.sites if site.suspended for slot in site.slots}
+        settled = {index, *self._claims, *suspended, *(worker.index for worker in self.state.gone)}
+        return [self._name(other) for other in range(workers.trainers) if other not in settled]
+
+    def _name(self, index: int) -> str:
+        return self.state.spec.workers.display_name(index, self.state.members.names.get(index))
+
+    def _describe(self, who: str, samples: int) -> str:
+        """Omit the others' samples, because the worker reads this."""
+        return (
+            f"{who} claims {samples} samples, more than {MAX_RATIO:,} times as many as all others together, which would then have almost "
+            f"no weight; correct the count, or allow it by setting {self._setting} to at least {samples}"
+        )

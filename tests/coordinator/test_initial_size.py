@@ -1,0 +1,38 @@
+"""The size limit of initial weights that a worker uploads."""
+
+from __future__ import annotations
+
+import pytest
+from safetensors.numpy import save
+
+from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
+
+BODY = save(model())
+
+
+@pytest.fixture
+def workers(request, tmp_path):
+    limit = f", maxInitialBytes: {request.param}" if request.param else ""
+    coordinator = start_coordinator(tmp_path, JOB.replace("replicas: 2", f"replicas: 2{limit}"))
+    yield [Worker(coordinator, index).register() for index in range(2)]
+    stop_coordinator(coordinator)
+
+
+@pytest.mark.parametrize("workers", [None], indirect=True)
+def test_by_default_more_than_2_gib_fail_the_job_before_they_are_read(workers):
+    for worker in workers:
+        assert worker.task()["kind"] == "init"
+        assert worker.put(0, "", b"", length=2**31 + 1)[0] == 413
+    until(lambda: workers[0].coordinator.events("run_finished"))
+    assert workers[0].coordinator.events("run_finished")[0]["message"] == (
+        "invalid initial weights: length: 2147483649 bytes; the job allows 2147483648; "
+        "if the model is meant to be this large, raise spec.workers.maxInitialBytes"
+    )
+
+
+@pytest.mark.parametrize("workers", [len(BODY)], indirect=True)
+def test_the_job_sets_the_limit_to_the_byte(workers):
+    assert workers[0].task()["max_bytes"] == len(BODY)
+    assert workers[0].put(0, "", b"", length=len(BODY) + 1)[0] == 413
+    assert workers[1].task()["kind"] == "init"
+    assert workers[1].deliver(0, "", BODY) == "accepted"
