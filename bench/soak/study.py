@@ -121,7 +121,7 @@ class Study:
         for name in ("hub", *_SITES):
             (folder / name).mkdir()
             subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={16_000 + 40 * rounds}k", "tmpfs", folder / name], check=True)
-            stack.callback(subprocess.run, ["umount", "--lazy", folder / name], check=True)
+            stack.callback(subprocess.check_call, ["umount", "--lazy", str(folder / name)])
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         self.links = [Link(port) for _ in _SITES]
@@ -179,13 +179,13 @@ class Study:
         elif fault == "link":
             self.links[index].break_for(seconds)
         else:
-            for process in {"worker dies": site.descendants(), "site dies": [site.process], "coordinator dies": [self.hub.process]}[fault]:
+            for process in site.descendants() if fault == "worker dies" else [(site if fault == "site dies" else self.hub).process]:
                 with suppress(psutil.Error):
                     process.kill()
 
     def memory(self) -> dict[str, float]:
         """Return the resident MB of the largest process of each kind."""
-        kinds = {
+        kinds: dict[str, list[psutil.Process]] = {
             "coordinator": [self.hub.process],
             "site": [site.process for site in self.sites],
             "worker": [process for site in self.sites for process in site.descendants()],

@@ -18,7 +18,7 @@ VALUES = 2000
 def step(model: np.ndarray, state: np.ndarray, index: int, round_number: int) -> np.ndarray:
     """Return a site's model after a round, and update its state in place."""
     state[...] = (3 * state + np.floor(np.roll(model, index + 1)) + round_number + np.arange(VALUES)) % 1021
-    return (np.floor(model / 2) + state).astype(np.float32)
+    return np.asarray(np.floor(model / 2) + state, np.float32)
 
 
 def digest(model: np.ndarray) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+from collections import deque
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -73,16 +74,12 @@ class EventLog:
         self._file = path.open("ab", buffering=0)
         _remove_incomplete_line(path)
         self._past_bytes = path.stat().st_size
-        self.last: Event | None = None
+        last: deque[Event] = deque(maxlen=1)
+        self._tables = TableFiles(run_dir, _noting(self.past(), last))
+        self.last = last[0] if last else None
         """The last event of earlier coordinators."""
-        self._tables = TableFiles(run_dir, self._note_last(self.past()))
         self.resume = 0 if self.last is None else self.last.resume + 1
         self._seq = 0 if self.last is None else self.last.seq + 1
-
-    def _note_last(self, events: Iterable[Event]) -> Iterator[Event]:
-        for event in events:
-            self.last = event
-            yield event
 
     def past(self, *kinds: type[Event]) -> Iterator[Event]:
         """Yield the events of earlier coordinators, or only those of some kinds. They are read from disk, so that memory stays flat."""
@@ -167,6 +164,12 @@ class EventLog:
             self._mirror = None
 
 
+def _noting(events: Iterable[Event], seen: deque[Event]) -> Iterator[Event]:
+    for event in events:
+        seen.append(event)
+        yield event
+
+
 def _remove_incomplete_line(path: Path) -> None:
     with path.open("rb+") as file:
         content_end = file.seek(0, os.SEEK_END)
@@ -217,7 +220,8 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
     The version's state contains them. They get the time of the last event, so that the interruption does not count as running time. If
     the round had closed before, but that version was damaged, only events since its last opening count as logged.
     """
-    opened_at, logged = None, set()
+    opened_at = None
+    logged: set[tuple[object, ...]] = set()
     last = None if log.last is None else log.last.time
     for event in log.past(RoundOpened, RoundClosed, VersionEvaluated):
         if isinstance(event, RoundOpened) and event.round == resumed.version:
