@@ -1,0 +1,90 @@
+"""An S3 server on the loopback interface, for benchmarks and tests: SeaweedFS from conda-forge."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedcore.files.lock import lock_file
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+BUCKET = "fedcore"
+_VERSION = "4.18"
+_KEYS = {"accessKey": "fedcore", "secretKey": "only-for-this-server"}
+_SERVICES = ("master", "volume", "filer", "s3")
+
+
+def find_seaweedfs() -> str | None:
+    """Return the path of ``weed``, which micromamba installs into the user's cache the first time. None if there is neither."""
+    cache = Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute()
+    folder, micromamba = cache / f"seaweedfs-{_VERSION}", shutil.which("micromamba")
+    cache.mkdir(parents=True, exist_ok=True)
+    lock = lock_file(cache / "seaweedfs.lock", 600)
+    try:
+        if not (folder / "installed").exists():
+            if micromamba is None:
+                return shutil.which("weed")
+            shutil.rmtree(folder, ignore_errors=True)
+            options = ["--yes", "--quiet", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge"]
+            subprocess.run([micromamba, "create", *options, f"seaweedfs={_VERSION}"], check=True, timeout=600)
+            (folder / "installed").touch()
+    finally:
+        if lock is not None:
+            os.close(lock)
+    return str(folder / "bin" / "weed")
+
+
+@contextlib.contextmanager
+def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
+    """Run a server with the empty bucket `BUCKET` inside a ``with`` block, and yield the environment variables for its clients."""
+    with tempfile.TemporaryDirectory(prefix="fedcore-s3-") as name:
+        folder = Path(name)
+        identity = {"name": "fedcore", "credentials": [_KEYS], "actions": ["Admin", "Read", "Write", "List"]}
+        (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        flags = [f"{service}.port{kind}" for service in _SERVICES for kind in ("", ".grpc")]
+        ports = dict(zip(flags, _free_ports(len(flags)), strict=True))
+        options = {"ip": "127.0.0.1", "dir": folder, "s3.config": folder / "s3.json", "s3.localSocket": folder / "s3.sock", **ports}
+        options |= {"s3.port.iceberg": 0, "filer.localSocket": folder / "filer.sock", "master.peers": "none"}
+        options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}  # volumes grow only as they are filled
+        command = [program, "-logtostderr", "server", "-s3", *(f"-{flag}={value}" for flag, value in options.items())]
+        with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server:
+            try:
+                deadline = time.monotonic() + 120
+                steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/"), ("master", "GET", f"/dir/assign?collection={BUCKET}")]
+                while steps:
+                    if _request(ports[f"{steps[0][0]}.port"], *steps[0][1:]):
+                        del steps[0]
+                    if server.poll() is not None or time.monotonic() > deadline:
+                        raise RuntimeError(f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}")
+                    time.sleep(0.05)
+                yield {
+                    "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}",
+                    "AWS_ACCESS_KEY_ID": _KEYS["accessKey"],
+                    "AWS_SECRET_ACCESS_KEY": _KEYS["secretKey"],
+                    "AWS_REGION": "us-east-1",
+                }
+            finally:
+                server.kill()
+
+
+def _free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+def _request(port: int, method: str, path: str) -> bool:
+    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+        connection.request(method, path)
+        return connection.getresponse().status < 300
+    return False
