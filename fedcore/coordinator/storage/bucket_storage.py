@@ -1,0 +1,189 @@
+"""Keeps a run in object storage (``spec.coordinator.checkpoint.url``).
+
+Workers learn of a global model, of a masked sum and of the end of the job only after it is committed to the bucket, together with all
+events and privacy charges so far. If a commit fails, the coordinator exits without ending the job, as if it had crashed before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from fedcore.coordinator.storage.checkpoints import CheckpointStore
+from fedcore.coordinator.storage.held_sums import HeldSums
+from fedcore.coordinator.storage.run_storage import RunStorage
+from fedcore.object_storage.bucket import Bucket
+from fedcore.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.object_storage.manifest import STORED
+from fedcore.object_storage.working_copy import WorkingCopy
+from fedcore.process.log import log_event
+from fedcore.report.run_directory import MODEL, RESULTS, SUM, VERSIONS, count_continuations
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from fedcore.coordinator.config import CoordinatorOptions
+    from fedcore.coordinator.job_file import JobInput
+    from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
+    from fedcore.tensors.model_file import Write
+    from fedcore.tensors.validation import Checked
+
+EVENTS_SECONDS = 30.0
+"""How often events are committed between checkpoints. That is also when an idle coordinator notices its successor."""
+
+
+class BucketStorage(RunStorage):
+    """A run in a bucket, with the run directory as its working copy. Needs a running event loop."""
+
+    def __init__(self, url: str, options: CoordinatorOptions, given: JobInput) -> None:
+        # The termination message tells the supervisor that the job has ended, so it is held back until the results are in the bucket.
+        self._held_back = options.run_dir / ".termination.json"
+        super().__init__(options.run_dir, options.termination_file and self._held_back)
+        self._supervisor_file, self._given = options.termination_file, given
+        self._copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
+        self._loop = asyncio.get_running_loop()
+        self._error: BucketError | None = None
+        self._failed = asyncio.Event()
+        self._started = False
+        self._ending: asyncio.Task[None] | None = None
+
+    def open(self) -> None:
+        """Take over the run, and restore the run directory."""
+        self._held_back.unlink(missing_ok=True)
+        self._copy.take_over(self._given.job)
+        manifest, uid = self._copy.manifest, self._given.uid
+        if uid == manifest.uid:
+            self.earlier_continuations = manifest.earlier_continuations
+        elif uid and manifest.run_id:  # creating the job again is a request to continue its run
+            self.earlier_continuations = count_continuations(self._run_dir) + 1
+        log_event("bucket_opened", url=self._copy.bucket.url, epoch=manifest.epoch, restored=bool(manifest.run_id))
+
+    def checkpoints(self, keep: int) -> CheckpointStore:
+        """Return a store that commits each global model."""
+        return _CommittedCheckpoints(self._run_dir / VERSIONS, keep, self._copy, self._committing)
+
+    def held_sums(self) -> HeldSums:
+        """Return a store that commits each sum."""
+        return _CommittedSums(self._run_dir / SUM, self._copy, self._committing)
+
+    def commit_start(self) -> None:
+        """Commit the whole run directory."""
+        self._commit_all()
+        self._started = True
+
+    def commit_end(self) -> asyncio.Future[None]:
+        """Commit the whole run directory, and then publish the results."""
+        committed: asyncio.Future[None] = self._loop.create_future()
+
+        async def end() -> None:
+            with suppress(BucketError):  # `watch` returns
+                await asyncio.to_thread(self._commit_all)
+                committed.set_result(None)
+                await asyncio.to_thread(self._publish)
+
+        self._ending = self._loop.create_task(end())
+        return committed
+
+    async def watch(self) -> None:
+        """Commit the events from time to time, until a commit has failed."""
+        while not self._failed.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._failed.wait(), EVENTS_SECONDS)
+            if self._ending is None:
+                await asyncio.to_thread(self._commit_events)
+
+    async def wait_for_results(self) -> None:
+        """Wait until the results are published."""
+        if self._ending is not None:
+            await asyncio.shield(self._ending)
+
+    def interrupt(self) -> None:
+        """Stop retrying."""
+        self._copy.bucket.stop_retrying()
+
+    def close(self) -> None:
+        """Commit the last events of an interrupted run, and raise the error of a commit that has failed."""
+        if self._started and self._ending is None:
+            self._commit_events()
+        self._copy.close()
+        if self._error is not None:
+            raise self._error
+
+    def _commit_all(self) -> None:
+        with self._committing():
+            self._copy.commit(STORED, uid=self._given.uid, earlier_continuations=self.earlier_continuations)
+
+    def _commit_events(self) -> None:
+        """Commit the logs. Nothing waits for that, so an outage that is over before the next checkpoint does no harm."""
+        with suppress(BucketError), self._committing():
+            try:
+                self._copy.commit(())
+            except (BucketUnavailableError, OSError) as error:
+                log_event("events_not_committed", at="warning", error=str(error))
+
+    def _publish(self) -> None:
+        with self._committing():
+            self._copy.publish()
+        if self._supervisor_file is not None:
+            try:
+                message = json.loads(self._held_back.read_bytes()) | {"artifact": f"{self._copy.bucket.url}/{MODEL}"}
+                self._supervisor_file.write_text(json.dumps(message), encoding="utf-8")
+                self._held_back.unlink()
+            except (OSError, ValueError) as error:
+                log_event("termination_message_failed", error=str(error))
+
+    @contextmanager
+    def _committing(self) -> Iterator[None]:
+        """Let `watch` return if a commit fails, and refuse all later ones. Any thread may use this."""
+        if self._error is not None:
+            raise self._error
+        try:
+            try:
+                yield
+            except OSError as error:
+                raise BucketUnavailableError(f"{self._run_dir} cannot be copied to {self._copy.bucket.url}: {error}") from error
+        except BucketError as error:
+            self._error = self._error or error
+            self._loop.call_soon_threadsafe(self._failed.set)
+            raise
+
+
+class _CommittedCheckpoints(CheckpointStore):
+    def __init__(self, folder: Path, keep: int, copy: WorkingCopy, committing: Callable[[], AbstractContextManager[None]]) -> None:
+        super().__init__(folder, keep)
+        self._copy, self._committing = copy, committing
+
+    def create(
+        self, version: int, write_body: WriteBody, state: Mapping[str, Any], sync_also: Sequence[Callable[[], None]] = ()
+    ) -> StoredVersion:
+        """Write a version, upload its weights meanwhile, and commit it."""
+        upload = self._copy.begin_upload()
+
+        def write_and_upload(write: Write, write_state: Write) -> Checked:
+            def write_both(piece: memoryview) -> None:
+                write(piece)
+                with self._committing():
+                    upload.write(piece)
+
+            return write_body(write_both, write_state)
+
+        stored = super().create(version, write_and_upload, state, sync_also)
+        with self._committing():
+            self._copy.commit((VERSIONS, RESULTS), {f"{VERSIONS}/{stored.path.name}": upload})
+        return stored
+
+
+class _CommittedSums(HeldSums):
+    def __init__(self, folder: Path, copy: WorkingCopy, committing: Callable[[], AbstractContextManager[None]]) -> None:
+        super().__init__(folder)
+        self._copy, self._committing = copy, committing
+
+    def write(self, pieces: Iterable[memoryview], state: Mapping[str, Any]) -> None:
+        """Replace the stored sum, and commit it."""
+        super().write(pieces, state)
+        with self._committing():
+            self._copy.commit((SUM,))

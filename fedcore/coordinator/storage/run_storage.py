@@ -1,0 +1,61 @@
+"""Where a coordinator keeps its run. By default that is the run directory alone; see `fedcore.coordinator.storage.bucket_storage`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from fedcore.coordinator.storage.checkpoints import CheckpointStore
+from fedcore.coordinator.storage.held_sums import HeldSums
+from fedcore.report.run_directory import SUM, VERSIONS
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+class RunStorage:
+    """A run that is durable as soon as its directory is synced. Subclasses also keep it elsewhere.
+
+    Attributes
+    ----------
+    termination_file : Path or None
+        Where to write the termination message of a run that has ended.
+    earlier_continuations : int
+        To be added to the supervisor's count of continuations, if the run had another supervisor before.
+    """
+
+    def __init__(self, run_dir: Path, termination_file: Path | None) -> None:
+        self._run_dir = run_dir
+        self.termination_file = termination_file
+        self.earlier_continuations = 0
+
+    def open(self) -> None:
+        """Bring the run directory up to date, before anything reads it."""
+
+    def checkpoints(self, keep: int) -> CheckpointStore:
+        """Return the store for global models, of which the last ``keep`` are kept."""
+        return CheckpointStore(self._run_dir / VERSIONS, keep)
+
+    def held_sums(self) -> HeldSums:
+        """Return the store for masked sums."""
+        return HeldSums(self._run_dir / SUM)
+
+    def commit_start(self) -> None:
+        """Make what the start has changed durable, before workers are served."""
+
+    def commit_end(self) -> asyncio.Future[None] | None:
+        """Start to make the end of the run durable. If that takes time, return a future, which never resolves if it fails."""
+        return None
+
+    async def watch(self) -> None:
+        """Run until it is cancelled, or until the run cannot be stored anymore."""
+        await asyncio.Event().wait()
+
+    async def wait_for_results(self) -> None:
+        """Wait until the results of a run that has ended are stored, and its termination message is written."""
+
+    def interrupt(self) -> None:
+        """Stop waiting for a store that does not answer, because the process is about to exit."""
+
+    def close(self) -> None:
+        """Store the last events, when nothing writes to the run directory anymore. Raise the error that has ended `watch`."""

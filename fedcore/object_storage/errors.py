@@ -1,0 +1,19 @@
+"""Exceptions of object storage.
+
+Exception
+└── BucketError                 the location cannot be used; trying again does not help
+    ├── BucketUnavailableError  requests have failed for too long; a restart may succeed
+    └── SupersededError         another coordinator has taken over the run
+"""
+
+
+class BucketError(Exception):
+    """The location cannot be used; the message says why and what to do."""
+
+
+class BucketUnavailableError(BucketError):
+    """Requests have failed for too long. The run can be continued when the store is back."""
+
+
+class SupersededError(BucketError):
+    """Another coordinator has taken over the run, so this one must not write anymore."""
