@@ -16,6 +16,7 @@ from bench.flower import measure_flower
 from bench.heart import measure_heart
 from bench.masks import measure_masked_round, measure_masks
 from bench.memory import measure_memory, measure_soak
+from bench.object_storage import measure_object_storage
 from bench.optimizers import measure_optimizers
 from bench.page import measure_page
 from bench.report import measure_report
@@ -48,6 +49,11 @@ def parser() -> argparse.ArgumentParser:
     strategy = benches.add_parser("strategy", help="a round of FedAvg as a user's strategy, relative to the built-in one")
     _size(strategy, workers=4, mb=100.0)
     strategy.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
+
+    stored = benches.add_parser("s3", help="a job with its checkpoints in SeaweedFS on this machine, relative to a local directory")
+    _size(stored, workers=4, mb=100.0)
+    stored.add_argument("--rounds", type=int, default=10, help="number of rounds of each job (10)")
+    stored.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
 
     memory = benches.add_parser("memory", help="peak memory of the coordinator; with --minutes, its growth")
     memory.add_argument("--workers", type=int, nargs="+", default=None, help="numbers of workers (4 16 64; with --minutes 16)")
@@ -187,6 +193,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_round(given.workers, given.mb, tls=given.tls, repeats=given.repeats, rounds=given.rounds)
         case "strategy":
             return measure_strategy(given.workers, given.mb, given.repeats)
+        case "s3":
+            return measure_object_storage(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
         case "memory" if given.minutes:
             return measure_soak((given.workers or [16])[0], given.mb or 1.0, given.minutes)
         case "memory":

@@ -61,7 +61,8 @@ def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
         with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server:
             try:
                 deadline = time.monotonic() + 120
-                steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/"), ("master", "GET", f"/dir/assign?collection={BUCKET}")]
+                steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/")]
+                steps.append(("master", "GET", f"/dir/assign?collection={BUCKET}"))  # creates the bucket's volumes
                 while steps:
                     if _request(ports[f"{steps[0][0]}.port"], *steps[0][1:]):
                         del steps[0]

@@ -168,11 +168,11 @@ class Run:
     Parameters
     ----------
     run_dir : path or str
-        Its run directory, or ``latest`` for the newest one in ``runs/``.
+        Its run directory, ``latest`` for the newest one in ``runs/``, or an ``s3://`` location, which is copied to ``runs/``.
     """
 
     def __init__(self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None) -> None:
-        self.run_dir = find_run(str(run_dir)) if process is None else Path(run_dir)
+        self.run_dir = find_run(str(run_dir), download=True) if process is None else Path(run_dir)
         self._process = process  # holds the lifeline pipe; the run stops when it closes
 
     def wait(self) -> Run:

@@ -26,7 +26,7 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
     from fedcore.report.compare import as_json, compare_tables, read_runs
 
     try:
-        runs = read_runs([find_run(text) for text in texts])
+        runs = read_runs([find_run(text, download=True) for text in texts])
     except NoRunError as problem:
         print(f"error: {problem}", file=sys.stderr)
         return _USAGE

@@ -267,6 +267,7 @@ def sweep(
 
 
 _Latest = Annotated[str, typer.Argument(metavar="[RUN]", help="Run directory. Default: the newest one in runs/.")]
+_Stored = Annotated[str, typer.Argument(metavar="[RUN]", help="Run directory or s3:// location. Default: the newest directory in runs/.")]
 
 
 @contextmanager
@@ -309,7 +310,7 @@ def watch(
 
 
 @_command(epilog="Examples: [bold]fedcore why[/bold]  ·  [bold]fedcore why runs/20261124-091103-mnist[/bold]")
-def why(run: _Latest = "latest") -> None:
+def why(run: _Stored = "latest") -> None:
     """Explain the state of a run and what to do about it."""
     from fedcore.cli.runs import why as explain
 
@@ -345,7 +346,7 @@ def stop(run: _Latest = "latest") -> None:
 
 
 @_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/20261124-091103-mnist[/bold]")
-def report(run: _Latest = "latest") -> None:
+def report(run: _Stored = "latest") -> None:
     """Write a run's report.html, plots, tables and summary. For a run in progress, write only report.html and the plots.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib or jinja2 is missing), 2 no run found.

@@ -7,6 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from fedcore.cli.bucket import S3, copy_from_bucket
 from fedcore.protocol.reasons import Phase
 from fedcore.report.run_directory import RunDirectoryLockedError, find_process
 from fedcore.report.write_report import (
@@ -33,7 +34,7 @@ def report(run: str) -> int:
     The tables and the summary of a running job are left to its own processes.
     """
     try:
-        run_dir = find_run(run)
+        run_dir = find_run(run, download=True)
         if find_process(run_dir) is None:
             with locked(run_dir):
                 summary = rebuild(run_dir)
@@ -62,14 +63,20 @@ def current_summary(run_dir: Path) -> dict[str, Any]:
     return summary
 
 
-def find_run(text: str) -> Path:
+def find_run(text: str, *, download: bool = False) -> Path:
     """Return a run directory, given its path, its name in ./runs, or ``latest`` for the newest one there.
+
+    With ``download``, an ``s3://`` location is accepted too, and copied to ./runs.
 
     Raises
     ------
     NoRunError
         It does not exist, or is not a run directory.
     """
+    if text.startswith(S3):
+        if not download:
+            raise NoRunError(f"this command needs a run on this computer; for {text}, use `fedcore why` or `fedcore report`")
+        return copy_from_bucket(text, _RUNS / ("s3-" + text.removeprefix(S3).strip("/").replace("/", "-")))
     path = Path(text)
     if text == _LATEST and not path.exists():
         newest = newest_run(_RUNS)

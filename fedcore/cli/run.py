@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import psutil
 
 from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory, find_job_file, read_project
+from fedcore.local.bucket import open_working_copy
 from fedcore.local.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore.local.resume import resume_command, save_command
 from fedcore.local.runner import Plan, run_job
@@ -140,7 +141,10 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
         stack.callback(rpc.release)
         metrics = reserve(options.metrics_port, METRICS_PORT)
         stack.callback(metrics.release)
-        directory = open_run_directory(job, options.run_dir, Path("runs"))
+        if (url := job.spec.coordinator.checkpoint.url) is None:
+            directory = open_run_directory(job, options.run_dir, Path("runs"))
+        else:
+            directory = open_working_copy(job, url, options.run_dir, Path("runs"))
     except (PortInUseError, RunDirectoryError) as error:
         raise _NotStartedError(f"error: {error}; nothing was started") from None
     stack.callback(directory.close)

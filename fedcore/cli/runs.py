@@ -8,9 +8,12 @@ import sys
 import time
 from datetime import UTC, datetime
 from http.client import HTTPException
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.request import ProxyHandler, build_opener
 
+from fedcore.cli.bucket import S3, download
 from fedcore.cli.report import find_run
 from fedcore.local.event_tail import EventTail
 from fedcore.local.resume import resume_command
@@ -30,7 +33,6 @@ from fedcore.views.terminal import align, wrapped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
 
     from fedcore.spec import FederatedJob, Quorum
 
@@ -86,6 +88,8 @@ def follow(run_dir: Path, *, color: bool = True, log_format: Literal["text", "js
 
 def why(run: str) -> int:
     """Explain the state of a run and what to do about it."""
+    if run.startswith(S3):
+        return _why_in_bucket(run.rstrip("/"))
     run_dir = find_run(run)
     name = short(run_dir)
     running = find_process(run_dir) is not None
@@ -106,6 +110,24 @@ def why(run: str) -> int:
     resume = resume_command(run_dir)
     commands = {"logs": f"fedcore logs {name}", "again": f"continue it with `{resume}`", "resume": resume}
     print(wrapped(text.paragraphs(job=summary["job"], n="", **commands)))
+    return 0
+
+
+def _why_in_bucket(url: str) -> int:
+    """Explain a run in a bucket. Only the time of the last commit shows whether its coordinator is running."""
+    with TemporaryDirectory() as name:
+        written_at = download(url, Path(name), models=False) or datetime.now(UTC)
+        summary, text = read_summary(Path(name)), Sentences()
+        done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
+        if summary["phase"] == Phase.INTERRUPTED:
+            ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
+            text.add(f"{url} has completed {done}, and has not ended")
+            text.add(f"Its coordinator last wrote {ago} ago, and does so twice a minute while it runs", "if it has stopped, {again}")
+        else:
+            text = explain_end(url, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
+            for sentence in describe_caveats(summary):
+                text.add(sentence, WORKER_LOGS)
+    print(wrapped(text.paragraphs(job=summary["job"], n="", logs="fedcore logs RUN_DIR", again="start the job again to continue it")))
     return 0
 
 

@@ -76,6 +76,8 @@ def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
         options.seeds,
         lambda overrides: load_local_job(path, job_dir, RunOptions(overrides=overrides, simulate=options.simulate), launcher),
     )
+    if any(trial.job.spec.coordinator.checkpoint.url is not None for trial in trials):
+        raise SweepError("spec.coordinator.checkpoint.url is the location of a single run; remove it for a sweep")
     return Sweep(options.sweep_dir or Path("sweeps", trials[0].job.metadata.name), trials, job_dir)
 
 

@@ -85,6 +85,8 @@ class CoordinatorOptions(ServerOptions):
     """After success, wait this long for sites that were away, and give them the final model. Default: 30 days, or 0 in a pod."""
     strategy_socket: Path | None = None
     """Socket of a running fedcore strategy. By default, the coordinator starts one, which imports from FEDCORE_JOB_DIR too."""
+    bucket_retry_seconds: float = Field(240, ge=0)
+    """How long to retry a request to object storage (spec.coordinator.checkpoint.url) before exiting."""
     attempt: int = Field(1, ge=1)
     """Attempt number of this coordinator, as counted by its supervisor."""
     termination_file: Path | None = None

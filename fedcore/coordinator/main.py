@@ -31,15 +31,15 @@ from fedcore.coordinator.server.application import HttpPage
 from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.server.viewers import Viewers
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
-from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
 from fedcore.coordinator.storage.event_log import EventLog, append_missing_events, last_size, running_times
-from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.recovery import recover
+from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
 from fedcore.files.fingerprint import fingerprint, hash_file
 from fedcore.files.sync import write_atomically
+from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.process.log import log_event, log_failure
 from fedcore.process.options import is_loopback
 from fedcore.protocol.events import CoordinatorResumed, Listening, RunStarted, SpecChanged
@@ -49,8 +49,6 @@ from fedcore.report.run_directory import (
     LEDGER,
     RESULTS,
     SPOOL,
-    SUM,
-    VERSIONS,
     RunDirectoryLockedError,
     RunMismatchError,
     check_same_job,
@@ -72,6 +70,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.server.application import PageRequest, Routes, WebView
     from fedcore.coordinator.server.tls import ServerCertificate
+    from fedcore.coordinator.storage.checkpoints import StoredVersion
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
     from fedcore.protocol.events import Event
@@ -108,8 +107,12 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, "\n".join(str(problem) for problem in error.problems))
     except StartupError as error:
         return _refuse(options, str(error))
-    except UnwritableError as error:
+    except (UnwritableError, BucketUnavailableError) as error:
         return _refuse(options, str(error), str(EndReason.CHECKPOINT_FAILED), EXIT_FAILED)
+    except SupersededError as error:  # not to be restarted, because it would take the run back
+        return _refuse(options, str(error), "Superseded")
+    except BucketError as error:
+        return _refuse(options, str(error))
     finally:
         os.close(lock)
 
@@ -149,12 +152,34 @@ class Coordinator:
         self._viewer_token = make_viewer_token(self._token_key or new_key())
         self._trackers = read_trackers(options.tracker)
         self._runtime: Runtime | None = None
+        self.storage = RunStorage(options.run_dir, options.termination_file)
         self._ticked = time.monotonic()
 
     async def run(self) -> int:
         """Serve the job until it ends or a signal arrives, and return the exit code."""
+        try:
+            self.open_storage()
+            return await self._run()
+        finally:
+            self.storage.close()
+
+    def open_storage(self) -> None:
+        """If the job keeps its run in a bucket, take it over and restore the run directory. Needs a running event loop."""
+        if (url := self._input.job.spec.coordinator.checkpoint.url) is not None:
+            from fedcore.coordinator.storage.bucket_storage import BucketStorage  # needs an extra
+
+            self.storage = BucketStorage(url, self._options, self._input)
+        self.storage.open()
+
+    @property
+    def _continuations(self) -> int:
+        return self.storage.earlier_continuations + self._input.continuations
+
+    async def _run(self) -> int:
         options = self._options
         if (exit_code := self._check_run_directory()) is not None:
+            self.storage.commit_end()
+            await self.storage.wait_for_results()
             return exit_code
         stopped = self._watch_signals()
         try:
@@ -166,11 +191,12 @@ class Coordinator:
         try:
             return await self._serve(runtime, resumed, initial, stopped)
         finally:
+            self.storage.interrupt()
             runtime.stop()
 
     def _check_run_directory(self) -> int | None:
         """Return None if the job can run in its directory. A supervisor that has not asked to continue a run gets its end again."""
-        job, run_dir, termination_file = self._input.job, self._options.run_dir, self._options.termination_file
+        job, run_dir, termination_file = self._input.job, self._options.run_dir, self.storage.termination_file
         try:
             if termination_file is None or (end := read_end(run_dir)) is None:
                 check_same_run(job, run_dir)
@@ -178,7 +204,7 @@ class Coordinator:
             check_same_job(job, run_dir)
         except RunMismatchError as error:
             raise StartupError(str(error)) from None
-        if self._input.continuations <= count_continuations(run_dir):
+        if self._continuations <= count_continuations(run_dir):
             return repeat_end(end, run_dir, termination_file)
         try:
             check_same_run(job, run_dir)
@@ -206,10 +232,14 @@ class Coordinator:
             self._apply_changes(JobInput(self._input.job), self._input)
             watcher = asyncio.create_task(self._watch_files(server))
             ticker = asyncio.create_task(self._tick())
-            ends: set[asyncio.Future[Any]] = {runtime.done, stopped}
+            keeper, end = asyncio.create_task(self.storage.watch()), asyncio.create_task(self._wait_for_end(runtime))
+            ends: set[asyncio.Future[Any]] = {end, stopped, keeper}
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            await asyncio.to_thread(self._trackers.close, END_SECONDS if runtime.done.done() else INTERRUPTED_SECONDS)
-            if runtime.done.done():
+            has_ended = end.done()
+            end.cancel()
+            keeper.cancel()
+            await asyncio.to_thread(self._trackers.close, END_SECONDS if has_ended else INTERRUPTED_SECONDS)
+            if has_ended:
                 if self._view is not None:
                     await self._view.part()
                 await self._settle_metrics(runtime, exposition, stopped)
@@ -218,10 +248,15 @@ class Coordinator:
         finally:
             await server.close()
             await metrics.close()
-        if runtime.done.done():
+        if has_ended:
             return runtime.done.result()
-        log_event("terminated", version=runtime.engine.version, message="the run can be resumed from the last closed round")
+        if stopped.done():
+            log_event("terminated", version=runtime.engine.version, message="the run can be resumed from the last closed round")
         return EXIT_TERMINATED
+
+    async def _wait_for_end(self, runtime: Runtime) -> None:
+        await asyncio.shield(runtime.done)
+        await self.storage.wait_for_results()
 
     async def _settle_metrics(self, runtime: Runtime, exposition: MetricsPage, stopped: asyncio.Future[None]) -> None:
         if self._options.pushgateway:
@@ -243,13 +278,13 @@ class Coordinator:
     def build(self) -> tuple[Runtime, StoredVersion | None, Upload | None]:
         """Open the run directory; return the runtime and the arguments of `Runtime.start`. Needs a running event loop."""
         options, job = self._options, self._input.job
-        versions = CheckpointStore(options.run_dir / VERSIONS, job.spec.coordinator.checkpoint.keep)
+        versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
         resumed = versions.newest()
         given = job.spec.task.initial_weights
         initial = None
         if resumed is None and given:
             initial = open_initial(options.job.parent / given, options.run_dir / SPOOL, any_length=job.spec.aggregation.any_length)
-        reopen_run(options.run_dir, self._input.continuations)
+        reopen_run(options.run_dir, self._continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
         counters = Counters(event_log.past())
         event_log.watcher = counters.take
@@ -261,7 +296,7 @@ class Coordinator:
         self._trackers.on_run_start(RunInfo(job.name, run_id, event_log.resume, spec, options.run_dir.absolute()))
         loop_now = asyncio.get_running_loop().time()
         saved = None if resumed is None else EngineState.model_validate(resumed.state)
-        sums = None if job.spec.masking is None else HeldSums(options.run_dir / SUM)
+        sums = None if job.spec.masking is None else self.storage.held_sums()
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
         recovery = recover(event_log, versions.damage, resumed, sums)
@@ -307,6 +342,7 @@ class Coordinator:
         if recovery.events:
             event_log.sync()
             versions.set_aside()
+        self.storage.commit_start()
         spool = Spool(options.run_dir / SPOOL)
         aggregator: Callable[..., Aggregator] = Aggregator
         if job.spec.strategy is not None:
@@ -317,7 +353,7 @@ class Coordinator:
             versions,
             event_log,
             spool,
-            ResultWriter(options.run_dir, event_log, options.termination_file, self._trackers),
+            ResultWriter(options.run_dir, event_log, self.storage.termination_file, self._trackers),
             counters,
             ScrapeTracker(monitored=options.metrics_monitored),
             uid=self._input.uid,
@@ -325,6 +361,7 @@ class Coordinator:
             held=sums,
             begin_mean=None if curator is None else curator.begin_mean,
             aggregator=aggregator,
+            commit_end=self.storage.commit_end,
         )
         runtime.generation = self._input.generation
         return runtime, resumed, initial

@@ -19,6 +19,7 @@ from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
+from fedcore.object_storage.errors import BucketError
 from fedcore.privacy.errors import AccountingError
 from fedcore.process.log import log_failure
 from fedcore.protocol.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateCompared, UpdateReceived
@@ -70,6 +71,8 @@ class Runtime:
         See `Aggregator`.
     aggregator : callable, optional
         Creates the aggregator from the arguments of `Aggregator`.
+    commit_end : callable, optional
+        See `RunStorage.commit_end`. Workers get no answers until its future has resolved.
     """
 
     def __init__(
@@ -87,6 +90,7 @@ class Runtime:
         held: HeldSums | None = None,
         begin_mean: Callable[..., Mean] | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
+        commit_end: Callable[[], asyncio.Future[None] | None] = lambda: None,
     ) -> None:
         self.engine = engine
         self.event_log = event_log
@@ -113,6 +117,8 @@ class Runtime:
         opened = deque(event_log.past(RoundOpened), maxlen=1)
         self._opened_at: dict[int, datetime] = {event.round: event.time for event in opened if isinstance(event, RoundOpened)}
         self._result_writer = result_writer
+        self._commit_end = commit_end
+        self._end_committed: asyncio.Future[None] | None = None
         self._trips: dict[str, tuple[float, int]] = {}
         self._initial: Upload | None = None
         self._broken = False
@@ -140,6 +146,13 @@ class Runtime:
 
     async def call(self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext) -> msg.Reply:
         """Give the engine an input that it answers, now or later, and return the answer."""
+        reply = await self._call(make_input, waiting)
+        if self._end_committed is not None and not self._end_committed.done():
+            with waiting():
+                await asyncio.shield(self._end_committed)
+        return reply
+
+    async def _call(self, make_input: Callable[[int], msg.Input], waiting: Waiting) -> msg.Reply:
         self._tickets += 1
         ticket = self._tickets
         call: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
@@ -236,6 +249,7 @@ class Runtime:
     def _write_result(self, end: msg.JobEnd) -> None:
         if self._result_writer is not None:
             self._result_writer.write(end)
+        self._end_committed = self._commit_end()
 
     def _background(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -257,6 +271,8 @@ class Runtime:
     async def _write(self, writing: Awaitable[WrittenVersion]) -> None:
         try:
             self._written(await writing)
+        except BucketError:
+            pass  # the process exits, and its successor repeats the round
         except (OSError, AccountingError) as error:
             self._write_failed(error)
         except (InvalidResultError, UnmaskingError) as error:
@@ -269,6 +285,8 @@ class Runtime:
     async def _hold(self, state: Mapping[str, Any]) -> None:
         try:
             await self.aggregator.hold(state)
+        except BucketError:
+            pass  # as in `_write`
         except OSError as error:
             self._write_failed(error)
         except Exception as error:  # noqa: BLE001 - as in `handle`

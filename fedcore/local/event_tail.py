@@ -16,12 +16,14 @@ if TYPE_CHECKING:
 class EventTail:
     """Reads events that are added after its creation, or all with ``from_start``.
 
-    An incomplete last line is ignored, because the next coordinator removes it.
+    An incomplete last line is ignored, because the next coordinator removes it. That coordinator may also drop the last events, if it
+    restores the log from a bucket.
     """
 
     def __init__(self, run_dir: Path, *, from_start: bool = False) -> None:
         self._path = run_dir / EVENTS
         self._at = 0
+        self._last_line = b""
         if not from_start:
             self.read()
 
@@ -29,14 +31,18 @@ class EventTail:
         """Return the new events, oldest first."""
         try:
             with self._path.open("rb") as file:
-                file.seek(self._at)
+                file.seek(self._at - len(self._last_line))
+                is_replaced = file.read(len(self._last_line)) != self._last_line
+                if is_replaced:
+                    self._at = file.seek(0)
                 added = file.read()
         except FileNotFoundError:
             return []
-        end = added.rfind(b"\n") + 1
-        self._at += end
-        events = (read_event(line) for line in added[:end].splitlines(keepends=True))
-        return [event for event in events if event is not None]
+        lines = added[: added.rfind(b"\n") + 1].splitlines(keepends=True)
+        seen = read_event(self._last_line) if is_replaced else None
+        self._at += sum(map(len, lines))
+        self._last_line = lines[-1] if lines else b"" if is_replaced else self._last_line
+        return [event for event in map(read_event, lines) if event is not None and (seen is None or event.time > seen.time)]
 
     def append_after(self, line: bytes) -> None:
         """Append a line, or nothing if that fails. Only allowed while no coordinator is running.

@@ -41,6 +41,7 @@ from fedcore.report.run_directory import (
     publish_newest_version,
     read_events,
     rebuild_tables,
+    reopen_run,
     write_json,
 )
 from fedcore.report.summary import summarize
@@ -171,6 +172,8 @@ class _Runner:
         if starter := os.environ.get("FEDCORE_LIFELINE_FD"):  # a pipe whose other end closes with the process that started this one
             self.monitor.watch(int(starter), lambda: self._starter_is_gone(int(starter)))
         self._events: int | None = None
+        self._in_bucket = spec.coordinator.checkpoint.url is not None
+        """If so, the job has ended only when its coordinator has exited with a result. Until then, it may still be uploading."""
         self.stop_requests = 0
         self._generation = 0
         self._gone: tuple[Sequence[int], End | None] = ((), None)
@@ -193,6 +196,8 @@ class _Runner:
             for _, exited in exits:
                 if exited.name == COORDINATOR:
                     self._take_events()  # they show whether the coordinator has ended the job
+                    if self._in_bucket and exited.end is not None:
+                        self._perform(self._supervisor.handle(JobFinished(0), time.monotonic()))
                 self._perform(self._supervisor.handle(exited, time.monotonic()))
             self._take_events()
             now = time.monotonic()
@@ -211,7 +216,7 @@ class _Runner:
         for event in self._tail.read():
             now = time.monotonic()
             self._inject(self._faults.feed(event, now))
-            if isinstance(event, RunFinished):
+            if isinstance(event, RunFinished) and not self._in_bucket:
                 self._perform(self._supervisor.handle(JobFinished(event.linger_s or 0), now))
             self._view.event(event)
 
@@ -321,6 +326,9 @@ class _Runner:
         self._take_events()
         path = self._plan.directory.path
         end = self._supervisor.end
+        if self._in_bucket and end is not None:  # an end in the log has not reached the bucket
+            with self._reporting_write_errors():
+                reopen_run(path)
         events = list(read_events(path / EVENTS))
         if end is not None and not any(isinstance(event, RunFinished) for event in events):
             if end.reason is EndReason.INTERRUPTED:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from tempfile import TemporaryDirectory
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from fedcore.files.sync import link_or_copy
@@ -13,7 +13,6 @@ from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.errors import BucketError
 from fedcore.object_storage.manifest import PARTS, Manifest, leading_parts, size_of, stored_files
 from fedcore.process.log import log_event
-from fedcore.protocol.events import RunStarted
 from fedcore.report.run_directory import (
     BEST_MODEL,
     EVENTS,
@@ -39,11 +38,6 @@ if TYPE_CHECKING:
 CONCURRENT_REQUESTS = 4
 INTERACTIVE_RETRY_SECONDS = 5.0
 """How long a command retries a request while someone waits for it."""
-
-
-def read_run_id(run_dir: Path) -> str:
-    """Return the id of the run in a directory; an empty string if none has started."""
-    return next((event.run_id for event in read_events(run_dir / EVENTS) if isinstance(event, RunStarted)), "")
 
 
 def download_file(bucket: Bucket, parts: Sequence[Part], path: Path) -> list[str]:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from fedcore.files.fingerprint import fingerprint
-from fedcore.object_storage.download import CONCURRENT_REQUESTS, download_file, read_run_id, restore
+from fedcore.object_storage.download import CONCURRENT_REQUESTS, download_file, restore
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.object_storage.manifest import LOGS, MANIFEST, PARTS, PROBES, STORED, Manifest, Part, leading_parts, size_of, stored_files
 from fedcore.process.log import log_event
@@ -35,6 +35,8 @@ from fedcore.report.run_directory import (
     VERSIONS,
     RunMismatchError,
     check_same_job,
+    publish_newest_version,
+    read_run_id,
 )
 from fedcore.spec.loading import InvalidJobError, load_job
 
@@ -247,6 +249,8 @@ class WorkingCopy:
 
     def publish(self) -> None:
         """Copy the results of a run that has ended and is committed to objects with their plain names, the summary last."""
+        if not (self._run_dir / MODEL).exists():  # the disk may have been full
+            publish_newest_version(self._run_dir)
         names = [JOB, EVENTS, ROUNDS, UPDATES, *stored_files(self._run_dir, [RESULTS]), BEST_MODEL, MODEL, SUMMARY]
         names = [name for name in names if (self._run_dir / name).is_file()]
         with self._lock:

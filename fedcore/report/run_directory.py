@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from fedcore.files.checksums import checksum_file, load_checked
 from fedcore.files.lock import lock_file
 from fedcore.files.sync import link_or_copy, sync_file, write_atomically
-from fedcore.protocol.events import Event, RunContinued, RunFinished, WorkerRegistered, current_time, format_time, parse_event
+from fedcore.protocol.events import Event, RunContinued, RunFinished, RunStarted, WorkerRegistered, current_time, format_time, parse_event
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
@@ -31,7 +31,7 @@ from fedcore.tensors.weights_file import WeightsFile
 from fedcore.text import count
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
     from types import TracebackType
     from typing import Self, TextIO
@@ -157,6 +157,11 @@ def read_event(line: bytes) -> Event | None:
         return parse_event(line) if line.endswith(b"\n") else None
     except ValueError:
         return None
+
+
+def read_run_id(run_dir: Path) -> str:
+    """Return the id of the run in a directory; an empty string if none has started."""
+    return next((event.run_id for event in read_events(run_dir / EVENTS, RunStarted)), "")
 
 
 def read_end(run_dir: Path) -> RunFinished | None:
@@ -470,8 +475,10 @@ class RunDirectory:
         os.close(self.lock)
 
 
-def open_run_directory(job: FederatedJob, requested: Path | None, base: Path) -> RunDirectory:
-    """Lock the run directory ``requested``, or a new one in ``base``.
+def open_run_directory(
+    job: FederatedJob, requested: Path | None, base: Path, restore: Callable[[Path], None] = lambda _path: None
+) -> RunDirectory:
+    """Lock the run directory ``requested``, or a new one in ``base``. ``restore`` may replace its content before it is checked.
 
     Raises
     ------
@@ -492,6 +499,7 @@ def open_run_directory(job: FederatedJob, requested: Path | None, base: Path) ->
         raise RunDirectoryError(f"{path} cannot be a run directory: {error.strerror or error}") from error
     try:
         _wait_for_predecessor(path)
+        restore(path)
         check_same_run(job, path)
         reopen_run(path)
         (path / LOGS).mkdir(exist_ok=True)

@@ -11,6 +11,7 @@ import json
 import os
 import random
 import selectors
+import shutil
 import threading
 import time
 from collections import defaultdict
@@ -25,6 +26,7 @@ from unittest.mock import patch
 
 import numpy as np
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
 from fedcore.auth.keys import coordinator_key, public_text
@@ -460,7 +462,12 @@ class Cluster:
         server = self.coordinator
 
         async def start():
-            runtime, resumed, initial = Coordinator(self._options).build()
+            if "coordinator.checkpoint.url" in self._scenario.spec:  # each coordinator runs on a new machine
+                shutil.rmtree(self._options.run_dir)
+                self._options.run_dir.mkdir()
+            coordinator = Coordinator(self._options)
+            coordinator.open_storage()
+            runtime, resumed, initial = coordinator.build()
             server.api = Api(runtime, self._token_key, "random")
             runtime.start(resumed, initial)
             runtime.done.add_done_callback(lambda _: server.crash.set())
@@ -552,6 +559,7 @@ def run_job(scenario, folder: Path) -> Record:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "close", close_round))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
+        stack.enter_context(patch("fedcore.object_storage.bucket.open_store", return_value=MemoryStore()))
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         stack.enter_context(patch.object(os, "fsync", lambda _descriptor: None))
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))

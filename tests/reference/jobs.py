@@ -65,6 +65,7 @@ OPTIONS = {
     "simulation.clients": [6, 9],
     "simulation.clientsPerRound": [4],
     "coordinator.checkpoint.keep": [2],
+    "coordinator.checkpoint.url": ["s3://bucket/run"],
     "security.secureAggregation.mode": ["off", "required"],
     "security.secureAggregation.colluding": [0, 2],
     "security.secureAggregation.minimumCohort": [4],
@@ -103,7 +104,6 @@ NOT_DRAWN = {
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
-    "coordinator.checkpoint.url": "it only chooses where checkpoints are kept",
     **dict.fromkeys(["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES),
     **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy", "managedBy"], _KUBERNETES),
 }

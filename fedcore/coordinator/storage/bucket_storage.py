@@ -54,7 +54,8 @@ class BucketStorage(RunStorage):
     def open(self) -> None:
         """Take over the run, and restore the run directory."""
         self._held_back.unlink(missing_ok=True)
-        self._copy.take_over(self._given.job)
+        with self._committing():
+            self._copy.take_over(self._given.job)
         manifest, uid = self._copy.manifest, self._given.uid
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations
@@ -81,7 +82,8 @@ class BucketStorage(RunStorage):
 
         async def end() -> None:
             with suppress(BucketError):  # `watch` returns
-                await asyncio.to_thread(self._commit_all)
+                if self._started or not self._copy.manifest.published:  # an end that is only repeated changes nothing
+                    await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)
                 await asyncio.to_thread(self._publish)
 
@@ -126,8 +128,9 @@ class BucketStorage(RunStorage):
                 log_event("events_not_committed", at="warning", error=str(error))
 
     def _publish(self) -> None:
-        with self._committing():
-            self._copy.publish()
+        if not self._copy.manifest.published:
+            with self._committing():
+                self._copy.publish()
         if self._supervisor_file is not None:
             try:
                 message = json.loads(self._held_back.read_bytes()) | {"artifact": f"{self._copy.bucket.url}/{MODEL}"}
@@ -145,7 +148,9 @@ class BucketStorage(RunStorage):
             try:
                 yield
             except OSError as error:
-                raise BucketUnavailableError(f"{self._run_dir} cannot be copied to {self._copy.bucket.url}: {error}") from error
+                raise BucketUnavailableError(
+                    f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
+                ) from error
         except BucketError as error:
             self._error = self._error or error
             self._loop.call_soon_threadsafe(self._failed.set)
