@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import resource
 import signal
+from datetime import UTC, datetime
 
 import pytest
 
 from fedcore.local.event_tail import EventTail
+from fedcore.protocol.events import WorkerLeft
 from fedcore.report.run_directory import EVENTS, read_events
 from support.events import event_line
 
@@ -66,3 +68,15 @@ def test_append_after_writes_all_or_nothing(tmp_path):
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         signal.signal(signal.SIGXFSZ, handler)
     assert (tmp_path / EVENTS).read_bytes() == line("a")
+
+
+def test_a_log_that_is_restored_without_its_last_events_is_followed_further(tmp_path):
+    def at(second, name):
+        return WorkerLeft(time=datetime(2026, 1, 1, 0, 0, second, tzinfo=UTC), worker=name, attempt=1).to_line()
+
+    tail = EventTail(tmp_path)
+    (tmp_path / EVENTS).write_bytes(at(1, "committed") + at(2, "lost") + at(3, "lost too"))
+    assert len(tail.read()) == 3
+    (tmp_path / EVENTS).write_bytes(at(1, "committed") + at(4, "next"))
+    assert names(tail.read()) == ["next"]
+    assert tail.read() == []
