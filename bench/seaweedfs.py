@@ -12,12 +12,12 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedcore.files.lock import lock_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
 BUCKET = "fedcore"
 _VERSION = "4.18"
@@ -62,21 +62,35 @@ def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
             try:
                 deadline = time.monotonic() + 120
                 steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/")]
-                steps.append(("master", "GET", f"/dir/assign?collection={BUCKET}"))  # creates the bucket's volumes
                 while steps:
                     if _request(ports[f"{steps[0][0]}.port"], *steps[0][1:]):
                         del steps[0]
                     if server.poll() is not None or time.monotonic() > deadline:
                         raise RuntimeError(f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}")
                     time.sleep(0.05)
-                yield {
+                variables = {
                     "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}",
                     "AWS_ACCESS_KEY_ID": _KEYS["accessKey"],
                     "AWS_SECRET_ACCESS_KEY": _KEYS["secretKey"],
                     "AWS_REGION": "us-east-1",
                 }
+                _wait_for_volumes(variables)
+                yield variables
             finally:
                 server.kill()
+                for service in _SERVICES:
+                    Path(f"/tmp/seaweedfs-{service}-grpc-{ports[f'{service}.port.grpc']}.sock").unlink(missing_ok=True)
+
+
+def _wait_for_volumes(variables: Mapping[str, str]) -> None:
+    """Wait until an object can be written. The master takes 15 s to create the first volumes."""
+    import obstore
+    from obstore.store import S3Store
+
+    config: Any = {name.lower(): value for name, value in variables.items()}
+    store = S3Store(BUCKET, config=config, client_options={"allow_http": True}, retry_config={"max_retries": 30})
+    obstore.put(store, "ready", b"ready")
+    obstore.delete(store, "ready")
 
 
 def _free_ports(count: int) -> list[int]:
@@ -85,7 +99,7 @@ def _free_ports(count: int) -> list[int]:
 
 
 def _request(port: int, method: str, path: str) -> bool:
-    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
         connection.request(method, path)
         return connection.getresponse().status < 300
     return False

@@ -72,7 +72,7 @@ def build_plugin(downloads: str) -> None:
         python = Path(folder) / "environment/bin/python"
         _run("uv", "venv", "--quiet", f"--python={sys.executable}", python.parents[1])
         lock = f"--constraint={ROOT / 'requirements.lock'}"
-        _run("uv", "pip", "install", "--quiet", f"--python={python}", lock, f"{ROOT}[report]", "pyinstaller")
+        _run("uv", "pip", "install", "--quiet", f"--python={python}", lock, f"{ROOT}[report,s3]", "pyinstaller")
         script = Path(folder) / "kubectl-fedjob.py"
         script.write_text("from fedcore.cli.fedjob.main import main\n\nmain()\n", encoding="utf-8")
         # Subcommands are imported when they run, so PyInstaller does not see them.

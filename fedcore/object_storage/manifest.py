@@ -64,6 +64,8 @@ class Manifest(BaseModel):
     """Increases each time that a coordinator takes over."""
     writer: str = ""
     """Random name of the process that has taken over last."""
+    attempt: tuple[str, int] | None = None
+    """If it is a pod: the uid of its FederatedJob, and its attempt."""
     serial: int = 0
     """Increases with each write, so that no two manifests have the same ETag."""
     written_at: datetime | None = None

@@ -119,11 +119,12 @@ class WorkingCopy:
             self._requests.shutdown()
             self._pruning.shutdown()
 
-    def take_over(self, job: FederatedJob) -> None:
+    def take_over(self, job: FederatedJob, attempt: tuple[str, int] | None = None) -> None:
         """Become the only writer of the location, and replace the content of the run directory by that of the bucket.
 
         If the location is empty, the directory stays as it is, so the first commit moves a local run to the bucket. If it belongs to
-        another job, nothing is changed and its coordinator keeps running.
+        another job, nothing is changed and its coordinator keeps running. Nor does a pod that starts late, on a node that was cut
+        off, take over from a later ``attempt``; see `Manifest`.
         """
         self.bucket.check_conditional_writes(PROBES)
         checked = None
@@ -132,10 +133,13 @@ class WorkingCopy:
             if found.writer == self._writer:  # the response was lost
                 self.manifest, self._tag = found, tag
                 break
+            if attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0] and attempt < found.attempt:
+                raise SupersededError(f"a later coordinator has taken over {self.bucket.url}; this one stops without writing to it")
             if checked != (checked := (found.run_id, found.files.get(JOB))):
                 self._check_location(job, found)
                 continue  # that took time, in which the predecessor may have committed
-            taken = found.model_copy(update={"epoch": found.epoch + 1, "writer": self._writer, "serial": found.serial + 1})
+            writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
+            taken = found.model_copy(update={**writer, "serial": found.serial + 1})
             if (tag := self.bucket.replace(MANIFEST, taken.encode(), tag)) is not None:
                 self.manifest, self._tag = taken, tag
                 break

@@ -19,7 +19,7 @@ def memory(monkeypatch):
     return store
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def seaweedfs():
     with start_seaweedfs(find_seaweedfs() or leave_out("SeaweedFS needs micromamba, or weed on the PATH")) as variables:
         yield variables

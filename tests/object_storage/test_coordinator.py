@@ -11,6 +11,7 @@ import pytest
 from obstore.exceptions import GenericError
 from safetensors.numpy import load, save
 
+from fedcore.cli import runs
 from fedcore.coordinator import main
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.storage import bucket_storage
@@ -198,7 +199,15 @@ def test_a_damaged_object_is_a_damaged_checkpoint(tmp_path, suffix, damage):
     if damage == "missing":
         bucket.delete([key])
     else:
-        bucket.put(key, bucket.get(key)[0][:-1] + b"?")
+        bucket.put(key, bucket.get(key)[0][:-1] + b"!")
     new = Pod(tmp_path / "new")
     assert complete(new) == [1, 2]
     assert [event["version"] for event in new.events("rolled_back")] == [0]
+
+
+def test_why_explains_a_run_that_has_not_ended(tmp_path, capsys):
+    with Pod(tmp_path / "old").running() as worker:
+        assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
+    assert runs.why(URL) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert said.startswith(f"{URL} has completed 1 of 2 rounds, and has not ended. Its coordinator last wrote")

@@ -185,6 +185,15 @@ def test_a_predecessor_that_stalls_while_it_publishes_does_not_overwrite_results
     assert (objects()[MODEL], json.loads(objects()[SUMMARY])) == (b"new", {"rounds_completed": 2})
 
 
+def test_a_pod_that_starts_after_its_successor_does_not_take_over(machine):
+    later = machine("later")
+    later.copy.take_over(make_job(), ("uid", 3))
+    with pytest.raises(SupersededError, match="a later coordinator"):
+        machine("earlier").copy.take_over(make_job(), ("uid", 2))
+    later.copy.commit()
+    machine("created again").copy.take_over(make_job(), ("another uid", 1))
+
+
 def test_a_successor_publishes_what_a_crash_has_left_unpublished(machine):
     machine("old").start().end(1, b"weights")
     assert MODEL not in objects()

@@ -128,7 +128,7 @@ with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as t
 
 @contextmanager
 def open_reader(http: Http, kubectl: Kubectl, snapshot: Snapshot) -> Iterator[tuple[str, str] | None]:
-    """Return the pod and container from which the run directory can be read, or None if the directory was deleted with its pod.
+    """Return the pod and container from which the run directory can be read, or None if no pod or volume has it.
 
     Raises
     ------
@@ -141,7 +141,7 @@ def open_reader(http: Http, kubectl: Kubectl, snapshot: Snapshot) -> Iterator[tu
     elif snapshot.claim and (snapshot.end is not None or snapshot.suspend):
         with _reader(http, kubectl, snapshot) as name:
             yield name, CONTAINER
-    elif snapshot.end is None and not snapshot.suspend:
+    elif snapshot.end is None and not snapshot.suspend and not snapshot.url:
         why = f"`kubectl fedjob why {snapshot.name} -n {snapshot.namespace}` explains why"
         raise CommandError(f"the coordinator of job {snapshot.name} is not running; try again later. {why}", USAGE)
     else:

@@ -12,17 +12,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore.cli.bucket import download
 from fedcore.cli.fedjob.errors import USAGE, CommandError
 from fedcore.cli.fedjob.fetch import fetch, open_reader, retained_runs
 from fedcore.cli.fedjob.snapshot import metric_values, number
 from fedcore.cli.fedjob.status_events import evaluation
 from fedcore.cli.fedjob.watcher import JobSource
-from fedcore.protocol.events import RunStarted
 from fedcore.protocol.reasons import Outcome, Phase
 from fedcore.report.history import RunHistory
-from fedcore.report.run_directory import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY, RunDirectoryLockedError, read_events, write_json
+from fedcore.report.run_directory import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY, RunDirectoryLockedError, read_run_id, write_json
 from fedcore.report.tables import ROUND_COLUMNS
-from fedcore.report.write_report import INSTALL_HINT, can_draw, locked, rebuild, write_pages, write_report
+from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw, locked, rebuild, write_pages, write_report
 from fedcore.text import count, first_names
 from fedcore.views.final_message import closing
 
@@ -115,11 +115,14 @@ def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> i
     run_dir = options.run_dir or _default(snapshot)
     try:
         with open_reader(http, kubectl, snapshot) as found:
-            if found is None:
+            if found is None and not snapshot.url:
                 return _status_alone(snapshot, run_dir)
             run_dir.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=run_dir.parent, prefix=f".{run_dir.name}-") as fetched:
-                _fetch(kubectl, snapshot, found, Path(fetched), options)
+                if found is None:
+                    _download(snapshot, Path(fetched), options)
+                else:
+                    _fetch(kubectl, snapshot, found, Path(fetched), options)
                 _move(Path(fetched), run_dir)
         with locked(run_dir):
             return _finished(snapshot, run_dir)
@@ -143,6 +146,13 @@ def _find_run(source: JobSource, claim: str | None) -> Snapshot:
     return chosen[-1]
 
 
+def _download(snapshot: Snapshot, folder: Path, options: ReportOptions) -> None:
+    try:
+        download(snapshot.url, folder, models=options.model)
+    except NoRunError as error:
+        raise CommandError(f"job {snapshot.name} is read from its bucket, with the AWS credentials of this shell: {error}", USAGE) from None
+
+
 def _fetch(kubectl: Kubectl, snapshot: Snapshot, found: tuple[str, str], folder: Path, options: ReportOptions) -> None:
     got = fetch(kubectl, *found, (*_FILES, *((MODEL, BEST_MODEL) if options.model else ())), folder)
     if EVENTS not in got:
@@ -156,16 +166,12 @@ def _move(fetched: Path, run_dir: Path) -> None:
     run_dir.mkdir(mode=0o700, exist_ok=True)
     with locked(run_dir):
         there = {entry.name for entry in run_dir.iterdir()} - {".lock", "runner.lock"}
-        if there and _run_id(run_dir) != _run_id(fetched):
+        if there and read_run_id(run_dir) != read_run_id(fetched):
             raise CommandError(f"{run_dir} contains other files; choose another directory with --run-dir", USAGE)
         for file in [path for path in fetched.rglob("*") if path.is_file()]:
             target = run_dir / file.relative_to(fetched)
             target.parent.mkdir(exist_ok=True)
             file.replace(target)
-
-
-def _run_id(folder: Path) -> Any:
-    return next((event.run_id for event in read_events(folder / EVENTS) if isinstance(event, RunStarted)), None)
 
 
 def _finished(snapshot: Snapshot, run_dir: Path) -> int:

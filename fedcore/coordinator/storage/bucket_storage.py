@@ -44,6 +44,7 @@ class BucketStorage(RunStorage):
         self._held_back = options.run_dir / ".termination.json"
         super().__init__(options.run_dir, options.termination_file and self._held_back)
         self._supervisor_file, self._given = options.termination_file, given
+        self._attempt = (given.uid, options.attempt) if given.uid else None
         self._copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
         self._loop = asyncio.get_running_loop()
         self._error: BucketError | None = None
@@ -55,7 +56,11 @@ class BucketStorage(RunStorage):
         """Take over the run, and restore the run directory."""
         self._held_back.unlink(missing_ok=True)
         with self._committing():
-            self._copy.take_over(self._given.job)
+            try:
+                self._copy.take_over(self._given.job, self._attempt)
+            except BucketUnavailableError as error:
+                hint = "; check that a network policy lets the coordinator reach the store" if self._given.uid else ""
+                raise BucketUnavailableError(f"{error}{hint}") from None
         manifest, uid = self._copy.manifest, self._given.uid
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations
@@ -148,9 +153,7 @@ class BucketStorage(RunStorage):
             try:
                 yield
             except OSError as error:
-                raise BucketUnavailableError(
-                    f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}"
-                ) from error
+                raise BucketUnavailableError(f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}") from error
         except BucketError as error:
             self._error = self._error or error
             self._loop.call_soon_threadsafe(self._failed.set)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import closing
 from dataclasses import dataclass, field
 
 import pytest
+from obstore.store import MemoryStore
 
 from fedcore.cli.fedjob.errors import ApiError, CommandError
 from fedcore.cli.fedjob.fetch import fetch, open_reader, reader_pod, run_dir_of
 from fedcore.cli.fedjob.kubectl import Kubectl, Target
 from fedcore.cli.fedjob.report import ReportOptions, report
 from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.object_storage.bucket import Bucket
+from fedcore.object_storage.working_copy import WorkingCopy
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import run_name
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
@@ -181,6 +185,25 @@ def test_without_a_claim_the_report_has_what_the_status_holds(tmp_path, kubectl,
     html = (run_dir / "report.html").read_text()
     assert "only the last five rounds" in html
     assert "None" not in html
+    assert asked(tmp_path) == []
+
+
+def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl, first_round, monkeypatch):
+    store, url = MemoryStore(), "s3://bucket/mnist"
+    monkeypatch.setattr("fedcore.object_storage.bucket.open_store", lambda *_: store)
+    cluster = Cluster(running(COMPLETE, spec={"coordinator": {"checkpoint": {"url": url}}}, phase="Succeeded"), [])
+    with pytest.raises(CommandError, match=f"with the AWS credentials of this shell: {url} contains no run"):
+        report(cluster, kubectl, "mnist", ReportOptions())
+    write_run(tmp_path / "volume", first_round)
+    (tmp_path / "volume/versions").mkdir()
+    for name in ("000001.json", "000001.safetensors"):
+        (tmp_path / "volume/versions" / name).write_bytes(b"weights")
+    with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
+        copy.commit()
+    monkeypatch.setattr("fedcore.cli.fedjob.report.can_draw", lambda: False)
+    report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here", model=True))
+    assert (tmp_path / "here/model.safetensors").read_bytes() == b"weights"
+    assert (tmp_path / "here/events.jsonl").read_bytes() == (tmp_path / "volume/events.jsonl").read_bytes()
     assert asked(tmp_path) == []
 
 
