@@ -59,6 +59,7 @@ nav:
       - The live page: live-page.md
       - Reports: reports.md
       - The run directory: run-directory.md
+      - Object storage: object-storage.md
       - Trackers: trackers.md
   - Operate:
       - Install on Kubernetes: install.md

@@ -19,7 +19,7 @@ try:
     from obstore import exceptions
     from obstore.store import MemoryStore, S3Store
 except ModuleNotFoundError:
-    raise BucketError("s3:// needs the package obstore; install it with `pip install 'fedcore-fl[s3]'`") from None
+    raise BucketError("s3:// needs the package obstore; run pip install '.[s3]' in the FedCore checkout") from None
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

@@ -188,7 +188,8 @@ class WorkingCopy:
         """
         with self._lock:
             before, scope = self.manifest, list({*entries, *LOGS})
-            pending, by_fingerprint = dict(uploads or {}), {}
+            pending = dict(uploads or {})
+            by_fingerprint: dict[Fingerprint, FileUpload] = {}
             for name in stored_files(self._run_dir, scope):
                 identity = fingerprint(self._run_dir / name) if name.startswith(f"{VERSIONS}/") else None
                 if identity in self._checkpoints:

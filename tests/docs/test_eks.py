@@ -84,7 +84,11 @@ def test_names_in_the_page_are_those_in_the_files():
     assert all(f"`{claim}`" in TEXT for claim in claims)
     irsa = {one["kind"]: one for one in documents(REPOSITORY / "examples/eks-irsa.yaml")}
     account = irsa["ServiceAccount"]["metadata"]["name"]
-    assert [dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words] == [account]
+    stored = {one["kind"]: one for one in documents(REPOSITORY / "examples/eks-s3.yaml")}
+    writer = stored["FederatedJob"]["spec"]["coordinator"]["template"]["spec"]["serviceAccountName"]
+    assert documents(REPOSITORY / "examples/eks/values.yaml")[0]["jobs"]["allowed"]["serviceAccounts"] == [account, writer]
+    assert stored["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]["fedcore.dev/job"] == stored["FederatedJob"]["metadata"]["name"]
+    assert [dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words] == [account, writer]
     selected = irsa["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]
     assert selected == {"fedcore.dev/job": irsa["FederatedJob"]["metadata"]["name"], "fedcore.dev/role": "worker"}
     bucket = "s3://my-bucket/mnist/"

@@ -1,6 +1,7 @@
 """Taking over, committing, restoring and publishing, with faults at single requests."""
 
 import json
+import operator
 import os
 from contextlib import ExitStack
 
@@ -35,6 +36,7 @@ class Machine:
         folder.mkdir(exist_ok=True)
         self.folder, self.bucket = folder, Bucket(URL, retry_seconds)
         self.copy = WorkingCopy(self.bucket, folder)
+        self.copy._pruning.submit = operator.call  # at once instead of in the background
 
     def start(self, job=None):
         self.copy.take_over(job or make_job())
@@ -238,7 +240,6 @@ def test_only_listed_parts_remain_and_a_retained_version_is_stored_once(machine,
     old.close_round(2)
     assert list(objects().values()).count(b"b" * 100) == 1
     old.close_round(3)
-    old.copy._pruning.submit(int).result()
     assert objects().keys() == {MANIFEST, *old.copy.manifest.keys}
     intercept(MANIFEST, fail)
     with pytest.raises(BucketUnavailableError):
@@ -353,7 +354,6 @@ def test_a_reader_follows_a_coordinator_that_prunes(machine, monkeypatch, tmp_pa
         while key != MANIFEST and rounds:
             number = rounds.pop(0)
             old.close_round(number, f"version {number}".encode())
-            old.copy._pruning.submit(int).result()
         return get(store, key)
 
     monkeypatch.setattr(obstore, "get", get)

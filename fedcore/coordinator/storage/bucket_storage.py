@@ -155,7 +155,7 @@ class BucketStorage(RunStorage):
             except OSError as error:
                 raise BucketUnavailableError(f"{self._run_dir} cannot mirror {self._copy.bucket.url}: {error}") from error
         except BucketError as error:
-            self._error = self._error or error
+            self._error = error
             self._loop.call_soon_threadsafe(self._failed.set)
             raise
 
