@@ -49,6 +49,7 @@ nav:
       - Differential privacy: differential-privacy.md
       - Client-level privacy: client-level-privacy.md
       - Outlier workers: odd-workers.md
+      - A training that hangs: stalls.md
       - Write a strategy: strategies.md
       - Your training script: scripts.md
       - Coming from Flower: flower.md

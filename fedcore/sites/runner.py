@@ -76,6 +76,9 @@ _RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backo
 """A worker is restarted as long as the job is offered, because the cause may be on the organizer's side, or be fixed at the site."""
 _RECOVERED_SECONDS = 30.0
 """A job counts as paused until its restarted worker has run for this long."""
+_PRIVATE_ATTEMPTS = 3
+"""How often a worker with differential privacy trains for the same round before someone has to look, because each time spends budget."""
+_DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
 _UNRECORDED = 1000
 """Maximum number of decisions that are kept in memory until the audit log can be written again."""
 
@@ -335,6 +338,8 @@ class _Job:
     """When a worker last refused what the coordinator asked for, in seconds since 1970."""
     rollbacks: dict[int, str] = field(default_factory=dict)
     """By index: the rollback that a worker has refused. It is not started again without an approval, which then covers that."""
+    wasteful: str = ""
+    """Set if the job instead needs approval since then because its retries have spent privacy budget."""
     policy: str = ""
     """The policy of its workers, as JSON; empty if none may run."""
     relay: RelaySettings | None = None
@@ -558,6 +563,8 @@ class SiteRunner:
             decision = decide(policy, offer, job.installed, approval, started=self._started, deviated=job.deviated)
         if decision.why == _CODE_CHANGED and approval is not None and approval.files:
             decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
+        if decision.why == _DEVIATED and job.wasteful:
+            decision = decision._replace(why=job.wasteful)
         if decision.why == _DEVIATED and job.rollbacks:
             first = min(int(name.partition(":")[2]) for name in job.rollbacks.values())
             decision = decision._replace(why=f"{_ROLLED_BACK}, from round {first} on; a second sum of a round may reveal more than one")
@@ -671,13 +678,32 @@ class SiteRunner:
                 with suppress(OSError):  # `_look` tries again
                     self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
-            job.deviated, job.rollbacks = time.time(), {}
+            job.deviated, job.rollbacks, job.wasteful = time.time(), {}, ""
         elif exited.cause == Cause.ROLLBACK.name:
             job.deviated, job.rollbacks[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
+            job.wasteful = ""
         elif exited.exit_code and not job.supervisor.interrupted:
             index, trouble = _index(exited.name), Trouble.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:  # that follows each crash, and would hide its cause
                 job.failures[index] = trouble
+            if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
+                job.deviated = time.time()
+                job.wasteful = f"{attempts} attempts at one round have each spent privacy budget, and {trouble}"
+
+    def _count_attempts(self, job: _Job, index: int) -> int:
+        """Return how often a worker has been charged privacy budget for its latest round."""
+        rule = None if self._policy is None else self._policy.rule(job.offer.name)
+        if job.offer.privacy is None or rule is None:
+            return 0
+        from fedcore.privacy.errors import AccountingError
+        from fedcore.privacy.ledger import read_ledger  # slow to import, and few jobs are private
+
+        path = self._directory / job.id / STATE / f"{self._settings.site}.ledger" if rule.privacy is None else rule.privacy.ledger
+        try:
+            rounds = [one.round for one in read_ledger(path) if (one.job, one.index, one.model) == (job.id, index, None)]
+        except AccountingError:
+            return 0
+        return rounds.count(rounds[-1]) if rounds else 0
 
     # -- what the site keeps ---------------------------------------------------------------------------------------------------------------
 

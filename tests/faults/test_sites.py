@@ -20,6 +20,8 @@ from fedcore.auth.keys import Challenger, create_site_key, public_text, read_sit
 from fedcore.auth.tokens import make_token
 from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.local.ports import reserve
+from fedcore.sites.policy import HubAddress
+from fedcore.sites.runner import SiteSettings, _HubWatcher
 from support import warm
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
@@ -417,3 +419,18 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tm
     received = {one["round"] for one in study.coordinator.events("update") if one["worker"] == "worker-0"}
     recorded = re.findall(r'"event": "sent".*"round": (\d+),.*}$', (tmp_path / "hospital.jsonl").read_text(), re.MULTILINE)
     assert received <= set(map(int, recorded))
+
+
+def test_a_site_tells_a_coordinator_behind_a_hub_why_it_stays_away(study, tmp_path):
+    (started,) = study.coordinator.events("run_started")
+    hub = HubAddress(url=study.coordinator.url, key=study.public)
+    watcher = _HubWatcher(hub, SiteSettings(tmp_path / "bank.key", tmp_path, tmp_path))
+    (offer,) = watcher._ask()
+    for refused in ({started["run_id"]: "its disk is full", "another": "secret"}, {}):
+        watcher.refused = refused
+        watcher._tell_coordinator(offer)
+    assert [(one["site"], one["reason"]) for one in study.coordinator.events("site_reported")] == [
+        ("bank", "its disk is full"),
+        ("bank", ""),
+    ]
+    watcher._client.disconnect()

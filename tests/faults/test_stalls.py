@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 def hang_once(name):
-    if os.environ["HANG"] == name and not Path("hung").exists():
+    if os.environ["HANG"] == name and os.environ.get("RANK", "0") == "0" and not Path("hung").exists():
         helper = subprocess.Popen(["sleep", "1000"], start_new_session=True)
         Path("pids").write_text(f"{os.getpid()} {helper.pid}")
         Path("pids").rename("hung")
@@ -28,7 +28,7 @@ from fedcore.tasks import Evaluated, Trained
 
 class Task:
     def __init__(self, context):
-        self.state = context.state
+        self.state, self.is_last = context.state, context.index == context.replicas - 1
         self.state["momentum"] = np.zeros(3)
 
     def samples(self):
@@ -39,7 +39,7 @@ class Task:
 
     def train(self, weights, work):
         self.state["momentum"] = self.state["momentum"] + np.random.random(3)
-        if work.round == 2:
+        if work.round == 2 and self.is_last:
             hang_once("training")
         for _ in range(30 if os.environ["HANG"] == "slow" and work.round == 2 else 0):
             time.sleep(0.1)
@@ -80,15 +80,15 @@ spec:
 
 @pytest.fixture
 def start(tmp_path, request):
-    """Return what starts a coordinator, and a worker that nothing supervises and that has no state directory."""
+    """Return what starts a coordinator, and a worker that nothing supervises and that has no state directory. ``script``: its processes."""
 
-    def start(hang, *, script=False, stall_seconds=1, options=()):
+    def start(hang, *, script=0, stall_seconds=1, options=(), more=""):
         folder = tmp_path / hang
         folder.mkdir()
         (folder / "own.py").write_text(HANG + (SCRIPT if script else TASK))
         (folder / "token").write_text(token_of(0))
-        job = JOB.replace("CODE", "script: {path: own.py}" if script else 'entrypoint: "own:Task"')
-        coordinator = start_coordinator(folder, job.replace("stallSeconds: 1", f"stallSeconds: {stall_seconds}"))
+        job = JOB.replace("CODE", f"script: {{path: own.py, processes: {script}}}" if script else 'entrypoint: "own:Task"')
+        coordinator = start_coordinator(folder, job.replace("stallSeconds: 1", f"stallSeconds: {stall_seconds}") + more)
         request.addfinalizer(lambda: stop_coordinator(coordinator))
         words = ["--coordinator", coordinator.url, "--index=0", "--token-file=token", "--job-dir=.", *options]
         with (folder / "worker.log").open("w") as log:
@@ -108,9 +108,10 @@ def assert_all_ended(folder):
 @pytest.mark.parametrize(
     ("hang", "script"),
     [
-        ("training", False),
-        pytest.param("training", True, marks=pytest.mark.long),
-        pytest.param("evaluation", False, marks=pytest.mark.long),
+        pytest.param("training", 0, id="task"),
+        pytest.param("training", 1, id="script", marks=pytest.mark.long),
+        pytest.param("training", 2, id="torchrun", marks=[pytest.mark.long, pytest.mark.torch]),
+        pytest.param("evaluation", 0, id="final evaluation", marks=pytest.mark.long),
     ],
 )
 def test_a_hang_in_c_code_costs_only_time(start, hang, script):
@@ -141,3 +142,11 @@ def test_a_worker_that_hangs_dies_with_its_watchdog(start):
     psutil.Process(helper).kill()
     worker.kill()
     wait_for_end(hanging, 30)
+
+
+@pytest.mark.long
+def test_simulated_clients_have_the_same_state_after_one_has_hung(start):
+    runs = [start(hang, more="  simulation: {clients: 3}\n") for hang in ("training", "none")]
+    assert [coordinator.process.wait(timeout=90) for _, coordinator, _ in runs] == [0, 0]
+    assert (runs[0][0] / "hung").exists()
+    assert len({(folder / "run/model.safetensors").read_bytes() for folder, _, _ in runs}) == 1

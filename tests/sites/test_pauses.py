@@ -10,6 +10,8 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.errors import AccountingError
+from fedcore.privacy.ledger import Charge, open_ledger
+from fedcore.protocol.messages import PrivacyPlan
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import HubAddress, write_audit
 from fedcore.sites.runner import SiteRunner, SiteSettings
@@ -42,7 +44,7 @@ def site(tmp_path, monkeypatch):
         (job,) = json.loads((tmp_path / "state/jobs.json").read_text())["jobs"]
         return job["state"], job["why"], hub.refused.get("u")
 
-    yield SimpleNamespace(look=look, started=started, end=lambda exited: runner._take_exit(*runner._jobs.values(), exited))
+    yield SimpleNamespace(hub=hub, look=look, started=started, end=lambda exited: runner._take_exit(*runner._jobs.values(), exited))
     runner._monitor.close()
 
 
@@ -73,6 +75,25 @@ def test_a_worker_that_fails_pauses_the_job_and_only_a_fixed_sentence_leaves(sit
     assert (state, said) == ("paused", told)
     assert exited.message in why
     assert why.endswith("worker-0.log")
+
+
+def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path):
+    plan = PrivacyPlan(epsilon=1, delta=1e-6, clip=1, rounds=3, epochs=1)
+    site.hub.answer = ((OFFER.model_copy(update={"privacy": plan}),), "")
+    site.look()
+    (folder,) = (tmp_path / "state").glob("study-*")
+    (folder / "state").mkdir()
+    states = []
+    for number in (1, 2, 2, 2):
+        charge = Charge(
+            at="2026-01-01T00:00:00Z", job=folder.name, run="r", index=0, round=number, sampling_rate=1, noise_multiplier=1, steps=1
+        )
+        with open_ledger(folder / "state/clinic.ledger") as ledger:
+            ledger.charge(charge)
+        site.end(Exited("worker-0", 1, "crashed"))
+        states.append(site.look()[0])
+    assert states == ["paused", "paused", "paused", "waiting"]
+    assert site.look()[1].startswith("3 attempts at one round have each spent privacy budget")
 
 
 def test_missing_code_and_a_broken_policy_file_are_no_refusals_of_the_policy(site, tmp_path):

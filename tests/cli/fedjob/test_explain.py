@@ -319,3 +319,12 @@ def test_many_names_are_counted():
     assert named(["a"]) == "a"
     assert named(["a", "b", "c"]) == "a, b and c"
     assert named([f"w{i}" for i in range(9)]) == "w0, w1, w2, w3 and 5 more"
+
+
+def test_it_names_who_the_coordinator_is_waiting_for():
+    missing = [{"workers": "bank, clinic", "reason": "it is waiting for approval at the site"}]
+    sentence = "Missing bank, clinic: it is waiting for approval at the site"
+    assert f"{sentence}." in told(job(VALID, phase="Starting", startTime=ago(300), progress={"missing": missing}))
+    for message in ("quorum lost", f"quorum lost. {sentence}"):
+        assert told(failed("QuorumLost", message, progress={"missing": missing})).count(sentence) == 1
+    assert sentence not in told(failed("CheckpointFailed", progress={"missing": missing}))

@@ -81,3 +81,8 @@ def test_answers_of_other_coordinators_are_ignored():
     assert belongs_to(job, make_progress())
     assert not belongs_to(job, make_progress(uid="other"))
     assert not belongs_to(job, make_progress(attempt=2))
+
+
+def test_who_is_missing_is_safe_to_show():
+    (missing,) = after(make_poll(age=0, missing=[{"workers": "bank", "reason": "full\n\x1b" + "x" * 600}])).missing
+    assert (missing.workers, missing.reason[:10], len(missing.reason)) == ("bank", "full \\x1bx", 512)
