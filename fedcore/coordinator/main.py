@@ -37,23 +37,27 @@ from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
+from fedcore.engine.delivery import Delivery
+from fedcore.engine.state import EndRequest
 from fedcore.files.fingerprint import fingerprint, hash_file
 from fedcore.files.sync import write_atomically
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.process.log import log_event, log_failure
 from fedcore.process.options import is_loopback
-from fedcore.protocol.events import CoordinatorResumed, Listening, RunStarted, SpecChanged
+from fedcore.protocol.events import CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
 from fedcore.report.run_directory import (
     JOB,
     LEDGER,
     RESULTS,
     SPOOL,
+    RunCompleteError,
     RunDirectoryLockedError,
     RunMismatchError,
     check_same_job,
     check_same_run,
     count_continuations,
+    find_undelivered,
     lock_run_dir,
     name_process,
     read_end,
@@ -70,7 +74,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.server.application import PageRequest, Routes, WebView
     from fedcore.coordinator.server.tls import ServerCertificate
-    from fedcore.coordinator.storage.checkpoints import StoredVersion
+    from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
     from fedcore.protocol.events import Event
@@ -82,6 +86,7 @@ if TYPE_CHECKING:
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_TERMINATED = 143
+_DELIVERY_SECONDS = 30 * 86_400.0
 _CHECK_SECONDS = 1.0
 """How often to check the job file and the certificate for changes."""
 
@@ -102,7 +107,11 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, f"{options.run_dir}: cannot be used as a run directory: {error.strerror}")
     try:
         coordinator = Coordinator(options, certificate, make_view)
-        return coordinator.exit(asyncio.run(coordinator.run()))
+        exit_code = asyncio.run(coordinator.run())
+        if coordinator.delivers_next:
+            same_ports = options.model_copy(update={**coordinator.ports, "tracker": (), "pushgateway": ""})
+            exit_code = asyncio.run(DeliveringCoordinator(same_ports, certificate, make_view).run())
+        return coordinator.exit(exit_code)
     except InvalidJobError as error:
         return _refuse(options, "\n".join(str(problem) for problem in error.problems))
     except StartupError as error:
@@ -139,6 +148,8 @@ def _refuse(options: CoordinatorOptions, message: str, reason: str = "InvalidJob
 class Coordinator:
     """One job's coordinator."""
 
+    _AFTER_SIGNAL = "the run can be resumed from the last closed round"
+
     def __init__(
         self, options: CoordinatorOptions, certificate: ServerCertificate | None = None, make_view: MakeView | None = None
     ) -> None:
@@ -154,6 +165,10 @@ class Coordinator:
         self._runtime: Runtime | None = None
         self.storage = RunStorage(options.run_dir, options.termination_file)
         self._ticked = time.monotonic()
+        self.ports: dict[str, int] = {}
+        """The ports that were bound, by option."""
+        self.delivers_next = False
+        """Whether the job has succeeded, and a `DeliveringCoordinator` should take over."""
 
     async def run(self) -> int:
         """Serve the job until it ends or a signal arrives, and return the exit code."""
@@ -176,11 +191,38 @@ class Coordinator:
         return self.storage.earlier_continuations + self._input.continuations
 
     async def _run(self) -> int:
-        options = self._options
+        if self._has_only_to_deliver():
+            self.delivers_next = True
+            return 0
         if (exit_code := self._check_run_directory()) is not None:
             self.storage.commit_end()
             await self.storage.wait_for_results()
             return exit_code
+        exit_code, was_stopped = await self._build_and_serve()
+        self.delivers_next = exit_code == 0 and not was_stopped and self._has_only_to_deliver()
+        return exit_code
+
+    @property
+    def _delivery_seconds(self) -> float:
+        given = self._options.delivery_seconds
+        return given if given is not None else _DELIVERY_SECONDS if self._options.termination_file is None else 0.0
+
+    def _has_only_to_deliver(self) -> bool:
+        """Return whether sites lack the final model of this job, which asks for no further training."""
+        job, run_dir = self._input.job, self._options.run_dir
+        if not (
+            self._delivery_seconds and find_undelivered(run_dir) & {site.name for site in job.spec.workers.sites if not site.suspended}
+        ):
+            return False
+        try:
+            check_same_run(job, run_dir)
+        except RunMismatchError as error:
+            return isinstance(error, RunCompleteError)
+        return False
+
+    async def _build_and_serve(self) -> tuple[int, bool]:
+        """Return the exit code, and whether a signal has arrived."""
+        options = self._options
         stopped = self._watch_signals()
         try:
             name_process(options.run_dir)
@@ -189,7 +231,7 @@ class Coordinator:
             raise UnwritableError(f"{options.run_dir} cannot be written: {error}") from error
         self._runtime = runtime
         try:
-            return await self._serve(runtime, resumed, initial, stopped)
+            return await self._serve(runtime, resumed, initial, stopped), stopped.done()
         finally:
             self.storage.interrupt()
             runtime.stop()
@@ -223,6 +265,7 @@ class Coordinator:
     async def _serve(self, runtime: Runtime, resumed: StoredVersion | None, initial: Upload | None, stopped: asyncio.Future[None]) -> int:
         exposition = MetricsPage(runtime, self._input.job.name, tls=self._certificate is not None, trackers=self._trackers)
         server, metrics = await self._listen(runtime, exposition)
+        self.ports = {"port": server.port, "metrics_port": metrics.port}
         try:
             try:
                 self._announce(runtime, resumed, server, metrics)
@@ -251,7 +294,7 @@ class Coordinator:
         if has_ended:
             return runtime.done.result()
         if stopped.done():
-            log_event("terminated", version=runtime.engine.version, message="the run can be resumed from the last closed round")
+            log_event("terminated", version=runtime.engine.version, message=self._AFTER_SIGNAL)
         return EXIT_TERMINATED
 
     async def _wait_for_end(self, runtime: Runtime) -> None:
@@ -286,8 +329,6 @@ class Coordinator:
             initial = open_initial(options.job.parent / given, options.run_dir / SPOOL, any_length=job.spec.aggregation.any_length)
         reopen_run(options.run_dir, self._continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
-        counters = Counters(event_log.past())
-        event_log.watcher = counters.take
         write_atomically(options.run_dir / JOB, dump_job(job))
         started = next((event for event in event_log.past(RunStarted) if isinstance(event, RunStarted)), None)
         run_id = started.run_id if started is not None else secrets.token_hex(8)
@@ -314,16 +355,7 @@ class Coordinator:
             rollbacks=recovery.rollbacks,
             curator=curator,
         )
-        if self._make_view is not None:
-            self._view = self._make_view(engine, job.name, options.run_dir, self._namespace if self._input.uid else "")
-            for event in event_log.past():
-                self._show(event)
-
-            def watch(event: Event) -> None:
-                counters.take(event)
-                self._show(event)
-
-            event_log.watcher = watch
+        counters = self._observe(engine, event_log)
         if started is None:
             settings = {
                 "seed": job.spec.seed,
@@ -343,28 +375,45 @@ class Coordinator:
             event_log.sync()
             versions.set_aside()
         self.storage.commit_start()
-        spool = Spool(options.run_dir / SPOOL)
         aggregator: Callable[..., Aggregator] = Aggregator
         if job.spec.strategy is not None:
             process = StrategyProcess(job.spec.strategy.entrypoint, options.strategy_socket)
             aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS)
+        parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}
+        return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
+
+    def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
+        """Let the counters and the view follow the events of the run, from its start."""
+        if self._make_view is not None:
+            self._view = self._make_view(engine, self._input.job.name, self._options.run_dir, self._namespace if self._input.uid else "")
+            for event in event_log.past():
+                self._show(event)
+        counters = Counters(event_log.past())
+
+        def watch(event: Event) -> None:
+            counters.take(event)
+            self._show(event)
+
+        event_log.watcher = counters.take if self._view is None else watch
+        return counters
+
+    def _make_runtime(self, engine: Engine, versions: CheckpointStore, event_log: EventLog, counters: Counters, **parts: Any) -> Runtime:
+        options = self._options
         runtime = Runtime(
             engine,
             versions,
             event_log,
-            spool,
+            Spool(options.run_dir / SPOOL),
             ResultWriter(options.run_dir, event_log, self.storage.termination_file, self._trackers),
             counters,
             ScrapeTracker(monitored=options.metrics_monitored),
             uid=self._input.uid,
             attempt=options.attempt,
-            held=sums,
-            begin_mean=None if curator is None else curator.begin_mean,
-            aggregator=aggregator,
             commit_end=self.storage.commit_end,
+            **parts,
         )
         runtime.generation = self._input.generation
-        return runtime, resumed, initial
+        return runtime
 
     async def _listen(self, runtime: Runtime, exposition: MetricsPage) -> tuple[HttpServer, HttpServer]:
         options = self._options
@@ -456,3 +505,37 @@ class Coordinator:
 
     async def _readyz(self, _request: PageRequest) -> HttpPage:
         return HttpPage("text/plain", b"ok\n")
+
+
+class DeliveringCoordinator(Coordinator):
+    """Serves the final model of a job that has succeeded to the sites that were away; see `fedcore.engine.delivery`."""
+
+    _AFTER_SIGNAL = "the job has succeeded; start the coordinator again for the sites that still lack the final model"
+
+    async def _run(self) -> int:
+        await self._build_and_serve()
+        return 0
+
+    def build(self) -> tuple[Runtime, StoredVersion | None, Upload | None]:
+        """Open the run directory without changing the run's end."""
+        job, run_dir = self._input.job, self._options.run_dir
+        versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
+        final, end, sites = versions.newest(), read_end(run_dir), find_undelivered(run_dir)
+        event_log = EventLog(run_dir, self._options.events_fd)
+        lost = [event.problem for event in recover(event_log, versions.damage, final, None).events if isinstance(event, RolledBack)]
+        if lost or final is None or end is None:
+            event_log.close()
+            raise StartupError(f"the final model cannot be delivered: {'; '.join(lost) or 'it is missing'}; restore it from a backup")
+        run_id, ending = final.state["run_id"], EndRequest(EndReason(end.reason), end.message)
+        engine = build_engine(
+            job.spec,
+            run_id,
+            asyncio.get_running_loop().time(),
+            saved=EngineState.model_validate(final.state),
+            curator=open_curator(job, run_dir / LEDGER, run_id, final.version),
+            kind=partial(Delivery, sites=sites, end=ending, seconds=self._delivery_seconds),
+        )
+        self.storage.commit_start()
+        hint = "they get the final model when they return; you can stop this process, and start it again later"
+        log_event("waiting_for_sites", sites=", ".join(sorted(sites)), seconds=self._delivery_seconds, message=hint)
+        return self._make_runtime(engine, versions, event_log, self._observe(engine, event_log)), None, None

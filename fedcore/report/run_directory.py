@@ -20,7 +20,17 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from fedcore.files.checksums import checksum_file, load_checked
 from fedcore.files.lock import lock_file
 from fedcore.files.sync import link_or_copy, sync_file, write_atomically
-from fedcore.protocol.events import Event, RunContinued, RunFinished, RunStarted, WorkerRegistered, current_time, format_time, parse_event
+from fedcore.protocol.events import (
+    Event,
+    ModelDelivered,
+    RunContinued,
+    RunFinished,
+    RunStarted,
+    WorkerRegistered,
+    current_time,
+    format_time,
+    parse_event,
+)
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
@@ -173,6 +183,13 @@ def read_end(run_dir: Path) -> RunFinished | None:
     except (FileNotFoundError, ValueError):
         return None
     return end if end.phase in {Phase.SUCCEEDED, Phase.FAILED} else None
+
+
+def find_undelivered(run_dir: Path) -> set[str]:
+    """Return the sites that were away when the run succeeded, and have not received its final model since."""
+    end = read_end(run_dir)
+    away = set((end and end.undelivered) or ())
+    return away and away - {event.site for event in read_events(run_dir / EVENTS, ModelDelivered)}
 
 
 def count_continuations(run_dir: Path) -> int:
@@ -356,6 +373,10 @@ class RunMismatchError(Exception):
     """The directory contains a run that this job cannot resume."""
 
 
+class RunCompleteError(RunMismatchError):
+    """The directory contains a run of this job that has succeeded, and would not train any further."""
+
+
 _EARLY_STOPS: Mapping[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
 """The fields of ``spec.evaluation`` that cause each early stop."""
 
@@ -373,7 +394,7 @@ def check_same_run(job: FederatedJob, path: Path) -> None:
         return
     before = check_same_job(job, path)
     if end is not None and end.phase is Phase.SUCCEEDED and (problem := _find_obstacle(before.spec, job.spec, end, path)):
-        raise RunMismatchError(f"{path} contains a run that {problem}")
+        raise RunCompleteError(f"{path} contains a run that {problem}")
 
 
 def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> str:
