@@ -83,13 +83,14 @@ def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
 
 
 def _wait_for_volumes(variables: Mapping[str, str]) -> None:
-    """Wait until an object can be written. The master takes 15 s to create the first volumes."""
+    """Wait until objects can be written. After the first one, the master accepts no more until it is 15 s old."""
     import obstore
     from obstore.store import S3Store
 
     config: Any = {name.lower(): value for name, value in variables.items()}
     store = S3Store(BUCKET, config=config, client_options={"allow_http": True}, retry_config={"max_retries": 30})
-    obstore.put(store, "ready", b"ready")
+    for _ in range(2):
+        obstore.put(store, "ready", b"ready")
     obstore.delete(store, "ready")
 
 

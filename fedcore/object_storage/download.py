@@ -60,8 +60,8 @@ def download_file(bucket: Bucket, parts: Sequence[Part], path: Path) -> list[str
     return damaged
 
 
-def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> None:
-    """Make a run directory equal to the bucket. Files that are equal already are not downloaded.
+def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
+    """Make a run directory equal to the bucket, and return the URLs of damaged parts of checkpoints. Equal files are not downloaded.
 
     Damaged checkpoints, sums and events are restored as they are, so that they are handled like those of a local run. Damaged results are
     left out. A local privacy ledger keeps charges that have not reached the bucket: a budget is never refunded.
@@ -94,10 +94,12 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> None:
     for name in damaged:
         if name.partition("/")[0] in {SUMMARY, RESULTS}:
             (run_dir / name).unlink()
-    if (run_dir / SUMMARY).exists() and not any(name.startswith(f"{VERSIONS}/") for name in damaged):
+    in_checkpoints = [url for name, url in damaged.items() if name.startswith(f"{VERSIONS}/")]
+    if (run_dir / SUMMARY).exists() and not in_checkpoints:
         rebuild_tables(run_dir)
         publish_newest_version(run_dir)
         publish_best_version(run_dir, json.loads((run_dir / SUMMARY).read_bytes()))
+    return in_checkpoints
 
 
 def download_run(url: str, folder: Path, *, models: bool) -> Manifest:

@@ -103,6 +103,8 @@ class WorkingCopy:
         self.bucket = bucket
         self.manifest = Manifest()
         """The last one that this process has committed."""
+        self.damaged: list[str] = []
+        """URLs of the damaged parts of checkpoints that `take_over` has found."""
         self._run_dir = run_dir
         self._writer = secrets.token_hex(8)
         self._tag: str | None = None
@@ -146,7 +148,7 @@ class WorkingCopy:
         else:
             raise BucketUnavailableError(f"{self.bucket.url} cannot be taken over, because another process keeps writing to it")
         if self.manifest.run_id:
-            restore(self.bucket, self.manifest, self._run_dir)
+            self.damaged = restore(self.bucket, self.manifest, self._run_dir)
         self._prune_unlisted()
         if SUMMARY in self.manifest.files and not self.manifest.published and (self._run_dir / MODEL).exists():
             self.publish()

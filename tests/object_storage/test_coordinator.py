@@ -163,6 +163,11 @@ def test_a_supervisor_is_told_of_the_end_only_when_the_results_are_published(tmp
         outage.end.set()
         assert pod.exit_code.result(60) == 1
     assert not pod.termination["final"]
+    bucket, key = Bucket(URL, 0), f"{PARTS}/{manifest().files['versions/000001.safetensors'][0].key}"
+    weights = bucket.get(key)[0]
+    bucket.put(key, weights[:-1] + b"!")
+    assert (main.run(Pod(tmp_path / "damaged", rounds=1).options), bucket.get(MODEL)) == (2, None)
+    bucket.put(key, weights)
     new = Pod(tmp_path / "new", rounds=1)
     assert main.run(new.options) == 0
     assert (new.termination["final"], new.termination["artifact"], published_value()) == (True, f"{URL}/{MODEL}", 1)

@@ -3,13 +3,16 @@
 import hashlib
 import json
 import os
+import select
 import shutil
 import signal
 import socket
 import subprocess
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -90,6 +93,42 @@ def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monk
         monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(tmp_path / "token"))
         Bucket(url, 60).check_conditional_writes("probes")
     assert tokens == ["of the pod"]
+
+
+@contextmanager
+def failing_at(request, endpoint):
+    """Forward connections to the store until a request starts with these bytes, and drop them from then on. Yield the address."""
+    is_down = threading.Event()
+
+    class Forwarder(BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError), socket.create_connection(("127.0.0.1", urlsplit(endpoint).port)) as store:
+                other = {self.request: store, store: self.request}
+                while data := (source := select.select(list(other), [], [])[0][0]).recv(2**16):
+                    if data.startswith(request):
+                        is_down.set()
+                    if is_down.is_set():
+                        return
+                    other[source].sendall(data)
+
+    with ThreadingTCPServer(("127.0.0.1", 0), Forwarder) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+@pytest.mark.long
+def test_a_local_run_fails_if_its_results_do_not_reach_the_bucket_and_can_be_continued(local, url, seaweedfs, tmp_path):
+    expected = local.run({"spec.rounds": 5}, run_dir=tmp_path / "undisturbed").model
+    fields = {"spec.coordinator.checkpoint.url": url, "spec.coordinator.maxRestarts": 2}
+    with failing_at(f"PUT /{url.removeprefix('s3://')}/{MODEL}".encode(), seaweedfs["AWS_ENDPOINT_URL"]) as endpoint:
+        local.environment = {"AWS_ENDPOINT_URL": endpoint, "FEDCORE_BUCKET_RETRY_SECONDS": "1"}
+        failed = local.run(fields, "--kill", "coordinator@2", limit=120)
+    assert (failed.exit_code, failed.summary["reason"], failed.summary["rounds_completed"]) == (1, "CoordinatorFailed", 4), failed.stderr
+    assert f"{url} is unavailable" in failed.summary["message"]
+    local.environment = {}
+    assert local.run(fields | {"spec.rounds": 5}).exit_code == 0
+    assert hashlib.sha256(Bucket(url, 60).get(MODEL)[0]).hexdigest() == expected
 
 
 class Study:

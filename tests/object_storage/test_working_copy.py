@@ -9,13 +9,14 @@ import obstore
 import pytest
 from obstore.exceptions import GenericError
 
+from fedcore.local.bucket import open_working_copy
 from fedcore.object_storage import working_copy
 from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.download import download_run
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.object_storage.manifest import MANIFEST, PARTS, Manifest, stored_files
 from fedcore.object_storage.working_copy import WorkingCopy
-from fedcore.report.run_directory import EVENTS, JOB, LEDGER, MODEL, SUMMARY, VERSIONS
+from fedcore.report.run_directory import EVENTS, JOB, LEDGER, MODEL, STATE, SUMMARY, VERSIONS, RunDirectoryError
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
 from support.events import event_line
@@ -362,6 +363,16 @@ def test_a_reader_follows_a_coordinator_that_prunes(machine, monkeypatch, tmp_pa
     download_run(URL, tmp_path / "copy", models=True)
     assert (tmp_path / "copy" / MODEL).read_bytes() == b"version 3"
     old.close_round(4)
+
+
+def test_a_local_run_does_not_continue_without_the_ledgers_of_its_workers(machine, tmp_path):
+    job = make_job(privacy={"epsilon": 3.0})
+    old = machine("old").start(job)
+    with pytest.raises(RunDirectoryError, match="continue the run with its original --run-dir"):
+        open_working_copy(job, URL, None, tmp_path / "runs")
+    old.close_round(1)
+    (old.folder / STATE).mkdir()
+    open_working_copy(job, URL, old.folder, tmp_path / "runs").close()
 
 
 @pytest.mark.parametrize("url", ["s3://bucket", "s3://bucket/", "gs://bucket/run", "s3://bucket/../run", "s3://bucket//run", "s3://B/run"])

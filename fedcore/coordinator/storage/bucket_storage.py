@@ -83,6 +83,8 @@ class BucketStorage(RunStorage):
 
     def commit_end(self) -> asyncio.Future[None]:
         """Commit the whole run directory, and then publish the results."""
+        if self._copy.damaged and not (self._started or self._copy.manifest.published):
+            raise BucketError(f"{self._copy.damaged[0]} is missing or damaged, so the results cannot be written; restore it from a backup")
         committed: asyncio.Future[None] = self._loop.create_future()
 
         async def end() -> None:
