@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.baselines.rounds import BaselineComparison
 from fedcore.engine.engine import Engine
 from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.engine.features.sample_limits import SampleLimits
-from fedcore.engine.features.sample_ratio import SampleRatio
+from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.share_limit import ShareLimit
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
 from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivateRounds
-from fedcore.protocol.capabilities import Capability
 from fedcore.secure_aggregation.rounds import SecureRounds
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 
@@ -88,7 +86,7 @@ def build_engine(
         features.append(SampleLimits(state))
         if spec.aggregation.max_share is not None:
             features.append(ShareLimit(state, spec.aggregation.max_share))
-        elif curator is None and Capability.SAMPLE_WEIGHTS not in ALGORITHMS[spec.aggregation.algorithm].option.removes:
+        elif weights_by_samples(spec):
             features.append(SampleRatio(state))
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))

@@ -141,7 +141,7 @@ def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: in
     if why := settings.needs_each_reply:
         if is_secure:
             yield f"{why}, so the app needs each update, but secure aggregation reveals only their sum; use stock FedAvg, or turn it off"
-        if _get(spec, "workers.maxSamples") is not None:
+        if _get(spec, "workers.maxSamples") not in (None, MAX_SAMPLES):
             yield f"{why}, so the app weights the updates itself, and spec.workers.maxSamples would not limit that; remove it"
         if simulated:
             yield f"{why}, so the app needs each update, but a simulation adds them in each process; run it without --simulate"

@@ -11,7 +11,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.driver import Driver
 from fedcore.engine.features.sample_limits import SampleLimits
-from fedcore.engine.features.sample_ratio import SampleRatio
+from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.round import Answered
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import FINAL_STAGES, SharedState, Stage
@@ -46,7 +46,7 @@ class RelayEngine(Driver):
     def __init__(self, spec: Spec, history: CountedUpdates, now: float) -> None:
         state = self.state = SharedState(spec, history.run_id, now)
         self.history = history
-        features = [SampleLimits(state), SampleRatio(state, "the relay's --max-samples")]
+        features = [SampleLimits(state), *([SampleRatio(state, "the relay's --max-samples")] if weights_by_samples(spec) else [])]
         self.dispatcher = Dispatcher(state, PlainRounds(state), features, lambda _version: {}, now)
         self._order = TaskOrder(kind=TaskKind.WAIT)
         if spec.strategy is not None and spec.strategy.methods != ("train",):  # a sum needs all devices, and their samples must be known

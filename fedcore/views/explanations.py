@@ -56,7 +56,8 @@ ENDS = {
         "correct the task at the line in the message; " + WORKER_LOGS + " show the whole error; " + _AGAIN,
     ),
     "UpdatesRejected": Explanation(
-        "the updates of so many workers were rejected for the same reason that no round could reach the quorum",
+        "the updates of so many workers were rejected for the same reason that no round could reach the quorum, or one update claimed "
+        "implausibly many samples",
         "non_finite means that training diverged: lower the learning rate, or clip gradients; " + _AGAIN,
     ),
     "CoordinatorFailed": Explanation(

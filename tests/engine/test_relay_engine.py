@@ -63,3 +63,14 @@ def test_the_update_of_a_device_counts_only_if_that_of_the_relay_did(engine, ups
     follow(engine, TaskKind.TRAIN, 6, counted=upstream, version=5)
     orders = [engine.handle(msg.RequestTask(str(index), 1, 1), 3)[-1].reply for index in range(2)]
     assert [order.counted for order in orders] == expected
+
+
+def test_a_device_whose_samples_are_out_of_proportion_is_refused(engine):
+    hello = Hello(protocol="1", name="d1", index=1, instance="i", samples=10_001)
+    [answer] = engine.handle(msg.RegisterWorker(0, hello, "1"), 3)
+    assert answer.reply.message.endswith("setting the relay's --max-samples to at least 10001")
+
+
+def test_the_job_s_limit_for_initial_weights_applies_to_the_devices(engine):
+    engine.follow(TaskOrder(kind=TaskKind.INIT, max_bytes=2**33), None, 3)
+    assert engine.handle(msg.RequestTask("0", 1, 1), 3)[-1].reply.max_bytes == engine.spec.workers.max_initial_bytes == 2**33

@@ -70,6 +70,7 @@ def test_a_corrected_count_or_a_changed_job_admits_the_worker(bottle):
         {"aggregation": {"maxShare": 0.5}},
         {"aggregation": {"algorithm": "sum"}},
         {"aggregation": {"algorithm": "trimmedmean", "parameters": {"group": "1", "trim": "0.34"}}, "quorum": {"percent": 100}},
+        {"strategy": {"entrypoint": "a:b", "methods": ["derivatives"]}},
         {"simulation": {"clients": 6}},
     ],
     ids=str,

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest
+from fedcore.protocol.capabilities import Capability
 from fedcore.protocol.reasons import EndReason
 from fedcore.text import first_names
 
@@ -19,8 +21,15 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.protocol.messages import Hello, Welcome
+    from fedcore.spec import Spec
 
 MAX_RATIO = 1000
+
+
+def weights_by_samples(spec: Spec) -> bool:
+    """Return whether a job averages trained weights by samples. A strategy without ``train`` fits its model from sums or statistics."""
+    trains = spec.strategy is None or "train" in spec.strategy.methods
+    return trains and spec.client_privacy is None and Capability.SAMPLE_WEIGHTS not in ALGORITHMS[spec.aggregation.algorithm].option.removes
 
 
 class SampleRatio(Feature):
