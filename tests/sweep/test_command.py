@@ -87,6 +87,12 @@ def test_an_invalid_value_is_found_before_anything_starts(fedcore, tmp_path):
     assert not (tmp_path / "sweeps").exists()
 
 
+def test_runs_cannot_share_a_location_in_a_bucket(fedcore):
+    done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=1,2", "--set", "spec.coordinator.checkpoint.url=s3://bucket/run")
+    assert done.returncode == 2
+    assert "the location of a single run" in done.stderr
+
+
 def test_a_sweep_is_interrupted_resumed_and_extended(fedcore, tmp_path):
     folder = tmp_path / "sweeps/counter"
     (tmp_path / "interrupt-in-a-round").touch()
