@@ -218,9 +218,9 @@ def test_helm_does_not_wait_for_a_job_that_has_ended(place, namespace, tmp_path)
 
     with place.operator("charted") as operator:
         operator.wait_ready()
-        place.cluster.helm("install", *release, "--set=rounds=5")
+        place.cluster.helm("install", *release, "--set=rounds=1000")
         asyncio.run(end())
-        place.cluster.helm("upgrade", *release, "--set=rounds=6")
+        place.cluster.helm("upgrade", *release, "--set=rounds=1001")
         assert job.condition("Accepted")[:2] == ("False", "CannotContinue")
         place.cluster.helm("uninstall", "charted", f"--namespace={namespace}")
         assert operator.stop() == 0, operator.log()

@@ -81,6 +81,7 @@ def test_every_default_is_the_documented_one():
             "sites": [],
             "code": {"files": {}, "mayDiffer": []},
             "maxSamples": None,
+            "maxInitialBytes": None,
             "maxRestartsPerWorker": 3,
         },
         "coordinator": {

@@ -50,3 +50,10 @@ def test_the_template_wins_over_the_chart():
 def test_the_claim_is_deleted_with_the_job_only_on_request(checkpoint):
     assert "ownerReferences" not in created(checkpoint)["metadata"]
     assert [owner["uid"] for owner in created({**checkpoint, "whenDeleted": "Delete"})["metadata"]["ownerReferences"]] == [UID]
+
+
+@pytest.mark.parametrize("other", [{"claimName": "mine"}, {"url": "s3://bucket/run"}])
+@pytest.mark.parametrize(("field", "value"), [("ephemeral", True), ("whenDeleted", "Delete")])
+def test_an_option_that_would_have_no_effect_is_refused(other, field, value):
+    with pytest.raises(ValueError, match=field):
+        make_job({"coordinator.checkpoint": {**other, field: value}})
