@@ -39,6 +39,7 @@ from fedcore.spec.models import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.tensors.request import REQUEST, model_file
 from fedcore.tensors.weights_file import WeightsFile
 from fedcore.text import count
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -377,6 +378,8 @@ class RunCompleteError(RunMismatchError):
     """The directory contains a run of this job that has succeeded, and would not train any further."""
 
 
+_UNRECORDED_VERSION = "0.1.0"
+"""The version of all builds whose checkpoints do not name one."""
 _EARLY_STOPS: Mapping[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
 """The fields of ``spec.evaluation`` that cause each early stop."""
 
@@ -402,7 +405,7 @@ def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> st
     other = "choose another directory"
     if spec.privacy is not None:
         return f"has used the privacy budget that was planned for it; {other}"
-    if _is_strategy_done(path):
+    if _read_latest_state(path).get(NOTES, {}).get("done") is not None:
         return f"its strategy has completed; {other}"
     stops = _EARLY_STOPS.get(end.reason)
     if stops is None:
@@ -412,11 +415,12 @@ def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> st
     return "" if is_changed else f"has stopped early ({end.reason}); change evaluation.{stops[0]} to continue it, or {other}"
 
 
-def _is_strategy_done(path: Path) -> bool:
+def _read_latest_state(path: Path) -> dict[str, Any]:
+    """Return the JSON file of the latest checkpoint, unchecked; nothing if it cannot be read."""
     try:
-        return json.loads(max((path / VERSIONS).glob("*.json")).read_bytes())[NOTES]["done"] is not None
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
+        return dict(json.loads(max((path / VERSIONS).glob("*.json")).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
 
 
 def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
@@ -430,6 +434,12 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
     try:
         before = load_job(path / JOB)
     except InvalidJobError as error:
+        state = _read_latest_state(path)
+        if state and (writer := state.get("fedcore", _UNRECORDED_VERSION)) != build_version():
+            raise RunMismatchError(
+                f"{path} was written by FedCore {writer}, and FedCore {build_version()} cannot read its job: {error}\n"
+                "Continue it with the former, or start a new run with its latest model as task.initialWeights"
+            ) from error
         raise RunMismatchError(f"{path / JOB} is invalid, so this run cannot be resumed: {error}") from error
     if before.metadata.name != job.metadata.name:
         raise RunMismatchError(f'{path} contains a run of "{before.metadata.name}", not of "{job.metadata.name}"; choose another directory')

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -16,8 +17,8 @@ pytestmark = pytest.mark.linux
 ROOT = Path(__file__).parents[2]
 
 
-def bench(*arguments):
-    done = subprocess.run([sys.executable, "-m", "bench", *map(str, arguments)], capture_output=True, text=True, cwd=ROOT, timeout=110)
+def bench(*arguments, timeout=110):
+    done = subprocess.run([sys.executable, "-m", "bench", *map(str, arguments)], capture_output=True, text=True, cwd=ROOT, timeout=timeout)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
@@ -35,6 +36,13 @@ def test_round(tls):
 def test_against_another_checkout():
     found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--pairs", 2)
     assert 0 < found["cpu_ratio_min"] <= found["cpu_ratio"] <= found["cpu_ratio_max"]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts file systems")
+def test_a_study_survives_random_faults():
+    found = bench("soak", "--rounds", 100, "--faults", 8, timeout=1800)
+    assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 3)
 
 
 def test_wire_needs_hardly_more_than_the_parameters():

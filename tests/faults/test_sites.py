@@ -243,6 +243,50 @@ def test_sites_take_part_again_when_a_failed_strategy_is_corrected(study, tmp_pa
     assert [path.read_bytes() for path in tmp_path.glob("bank/*/model.safetensors")] == [(tmp_path / "run/model.safetensors").read_bytes()]
 
 
+def test_a_site_that_was_away_at_the_end_gets_model_and_report(study, tmp_path):
+    job = study.job.replace("percent: 100, roundTimeoutSeconds: 100", "percent: 50, roundTimeoutSeconds: 1")
+    study.restart(job, resume=False)
+    away = study.worker("bank", 1, "--slow", "1000", "--model-file", "unused.safetensors")
+    until(lambda: study.coordinator.events("worker_registered"))
+    away.kill()
+    study.worker("hospital", 0)
+    until(lambda: any("waiting_for_sites sites=bank" in line for line in study.coordinator.log))
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert (summary["phase"], summary["sites_undelivered"]) == ("Succeeded", ["bank"])
+    study.coordinator.process.terminate()
+    assert study.coordinator.process.wait(timeout=60) == 0
+
+    study.restart(job)
+    study.site("bank")
+    assert study.coordinator.process.wait(timeout=60) == 0
+    until(lambda: study.offered("bank")["state"] == "ended")
+    report = json.loads((tmp_path / "bank" / study.offered("bank")["id"] / "report.json").read_text())
+    assert report["model"]["sha256"] == hashlib.sha256((tmp_path / "run/model.safetensors").read_bytes()).hexdigest()
+    del summary["sites_undelivered"]
+    assert json.loads((tmp_path / "run/summary.json").read_text()) == summary | {"workers_unfinished": {}}
+
+
+@pytest.mark.long
+def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(study, tmp_path):
+    names, third = ("hospital", "bank", "clinic"), study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
+    job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3") + textwrap.indent(third, 6 * " ")
+    study.restart(job, resume=False)
+    for name in names:
+        study.site(name)
+    assert study.coordinator.process.wait(timeout=180) == 0
+    third_model = (tmp_path / "run/model.safetensors").read_bytes()
+    (tmp_path / "run/versions/000003.json").write_text("{")
+    study.restart(job.replace("rounds: 3", "rounds: 4"))
+    for name in names:
+        until(lambda name=name: "repeat rounds, from round 3 on" in study.offered(name)["why"])
+        assert len(study.coordinator.events("round_closed")) == 3
+        study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
+    assert study.coordinator.process.wait(timeout=180) == 0
+    assert (tmp_path / "run/versions/000003.safetensors").read_bytes() == third_model
+    (earlier,), (final,) = tmp_path.glob("bank/*/earlier-model.safetensors"), tmp_path.glob("bank/*/model.safetensors")
+    assert (earlier.read_bytes(), final.read_bytes()) == (third_model, (tmp_path / "run/model.safetensors").read_bytes())
+
+
 def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(study, tmp_path):
     third = study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
     job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3") + textwrap.indent(third, 6 * " ")

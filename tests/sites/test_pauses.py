@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from fedcore.cli.site import approve
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
 from fedcore.client.options import WorkerOptions
@@ -34,8 +35,8 @@ def site(tmp_path, monkeypatch):
     (tmp_path / "logs").mkdir()
     runner = SiteRunner(SiteSettings(tmp_path / "clinic.key", tmp_path / "site.yaml", tmp_path / "state", HUB))
     hub = runner._watchers[HUB] = SimpleNamespace(hub=HUB, answer=((OFFER,), ""), refused={}, report_code=lambda _code: None)
-    started = []
-    monkeypatch.setattr(runner._monitor, "start", lambda name, *_, **__: started.append(name))
+    started, commands = [], []
+    monkeypatch.setattr(runner._monitor, "start", lambda name, words, *_, **__: (started.append(name), commands.append(words)))
 
     def look():
         """Return the state of the job, its reason, and what the hub is told."""
@@ -44,7 +45,14 @@ def site(tmp_path, monkeypatch):
         (job,) = json.loads((tmp_path / "state/jobs.json").read_text())["jobs"]
         return job["state"], job["why"], hub.refused.get("u")
 
-    yield SimpleNamespace(hub=hub, look=look, started=started, end=lambda exited: runner._take_exit(*runner._jobs.values(), exited))
+    def offer(**changes):
+        hub.answer = ((OFFER.model_copy(update=changes),), "")
+        return look()[0]
+
+    def end(exited):
+        runner._take_exit(*runner._jobs.values(), exited)
+
+    yield SimpleNamespace(hub=hub, look=look, offer=offer, started=started, commands=commands, end=end)
     runner._monitor.close()
 
 
@@ -94,6 +102,24 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
         states.append(site.look()[0])
     assert states == ["paused", "paused", "paused", "waiting"]
     assert site.look()[1].startswith("3 attempts at one round have each spent privacy budget")
+
+
+def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end(site):
+    site.look()
+    site.offer(restarts=1)  # the worker has outlived a coordinator
+    site.end(Exited("worker-0", 0, "stopped", "the job has ended: CheckpointFailed"))
+    assert [site.offer(restarts=1), site.offer(restarts=1, phase="Failed")] == ["ended", "ended"]
+    assert (site.offer(restarts=2, phase="Running"), site.started) == ("approved", ["worker-0", "worker-0"])
+
+
+def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_path):
+    site.look()
+    site.end(Exited("worker-0", 2, "invalid", "start this worker with --approve-rollback 1:7", cause="ROLLBACK"))
+    state, why, _ = site.look()
+    assert (state, "from round 7 on" in why, site.started) == ("waiting", True, ["worker-0"])
+    approve(job="study", state_dir=tmp_path / "state", yes=True)
+    assert site.look()[0] == "approved"
+    assert ["--approve-rollback 1:7" in " ".join(words) for words in site.commands] == [False, True]
 
 
 def test_missing_code_and_a_broken_policy_file_are_no_refusals_of_the_policy(site, tmp_path):
