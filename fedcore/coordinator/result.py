@@ -22,6 +22,7 @@ from fedcore.report.run_directory import (
 )
 from fedcore.report.summary import End, summarize
 from fedcore.report.trackers import Trackers
+from fedcore.spec.status import UNDELIVERED_SITES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 
 _TERMINATION_BYTES = 4096
 """Maximum length of a termination message that the kubelet keeps."""
-_LISTED_SITES = 32
 
 
 class ResultWriter:
@@ -69,7 +69,7 @@ class ResultWriter:
                 "rounds": summary["rounds_completed"],
                 "metrics": summary["metrics"] or {},
                 **_selection(summary),
-                **({"undelivered": summary["sites_undelivered"][:_LISTED_SITES]} if "sites_undelivered" in summary else {}),
+                **({"undelivered": summary["sites_undelivered"][:UNDELIVERED_SITES]} if "sites_undelivered" in summary else {}),
                 "artifact": MODEL,
                 **self._model_digest(),
             }

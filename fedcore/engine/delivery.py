@@ -64,7 +64,8 @@ class Delivery(Engine):
     def start(self, now: float) -> list[msg.Effect]:
         """Order the workers of the sites to finish."""
         final = self.dispatcher.final
-        final.begin(TaskKind.FINISH, [index for site in self._sites for index in self._slots(site)], now)
+        sites = [site for site in self.spec.workers.sites if site.name in self._waiting]  # a suspended one may be admitted again
+        final.begin(TaskKind.FINISH, [index for site in sites for index in self._slots(site)], now)
         final.stop_reason = str(self._end.reason)
         self.state.enter(Stage.FINISHING)  # without a time limit
         return self._run(now)

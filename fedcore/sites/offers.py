@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from fedcore.spec import Site, Spec
 
 MAX_REASON_CHARS = 200
+DELIVERING = "Delivering"
+"""`Offer.phase` of a job on a cluster that has succeeded, for a site that still lacks its final model."""
 
 
 class _Message(BaseModel):

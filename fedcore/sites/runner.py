@@ -33,7 +33,7 @@ from fedcore.protocol.reasons import Phase
 from fedcore.report.run_directory import MODEL, STATE, write_json
 from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_approved_files
 from fedcore.sites.identity import prove_identity
-from fedcore.sites.offers import Offer, SiteReport, read_offers
+from fedcore.sites.offers import DELIVERING, Offer, SiteReport, read_offers
 from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, audit_time, read_policy, write_audit
 from fedcore.sites.same_code import DIFFERS, find_difference, read_code
 from fedcore.supervision.monitor import ProcessMonitor
@@ -332,6 +332,8 @@ class _Job:
     """How the job has ended, as its coordinator has told a worker."""
     just_ended: bool = False
     """Whether the hub's next answer may be older than that."""
+    reopened: bool = False
+    """Whether the job has been taken up again only to fetch its model. That is tried once each time that it is offered."""
     restarts: int = 0
     """`Offer.restarts` when a worker was last started, or when the hub said that the job has ended. A higher number continues the job."""
     deviated: float = 0.0
@@ -530,7 +532,9 @@ class SiteRunner:
             restarts = job.restarts if job.state == "ended" or job.result else None
         except ValueError:
             restarts = 0
-        if restarts is not None and job.offer.restarts > restarts:
+        lacks_model = job.offer.phase == DELIVERING and not job.reopened and not (folder / MODEL).exists()
+        if restarts is not None and (job.offer.restarts > restarts or lacks_model):
+            job.reopened = job.offer.phase == DELIVERING
             with suppress(FileNotFoundError):
                 (folder / MODEL).replace(folder / EARLIER_MODEL)
             (folder / REPORT).unlink(missing_ok=True)

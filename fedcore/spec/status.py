@@ -19,6 +19,8 @@ COORDINATOR_EXIT_CHARS = 512
 WORKER_EXIT_CHARS = 160
 """Shorter, because there may be a thousand workers."""
 MISSING_CHARS = 512
+UNDELIVERED_SITES = 32
+"""Maximum number of sites that are listed as lacking the final model."""
 REFUSED = "the API server refused it: "
 """In the message of ``QuorumMet``, before the answer of the API server about a worker's pod."""
 
@@ -295,6 +297,27 @@ class Continuation(StatusModel):
     """First attempt of the coordinator since then."""
 
 
+class DeliveryStatus(StatusModel):
+    """Delivery of the final model to the sites that were away when the job succeeded."""
+
+    sites: tuple[Word, ...] = Field((), max_length=UNDELIVERED_SITES)
+    """Sites that still lack the final model. If there are more than 32, the others follow later."""
+    serving: tuple[Word, ...] = Field((), max_length=UNDELIVERED_SITES)
+    """Those that have returned, and for which a coordinator runs now."""
+    start_time: Time | None = None
+    """Time at which the current attempt was started. Unset between attempts."""
+    not_before: Time | None = None
+    """Earliest start of the next attempt."""
+    first_attempt: Annotated[int, Field(ge=1)]
+    """First attempt of the coordinator that only delivers."""
+    failures: Count = 0
+    """Number of consecutive attempts that delivered nothing. It determines the delay of the next one."""
+    last_failure: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    """Why the last of them delivered nothing."""
+    obstacle: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    """Why the model cannot be delivered, even if a site returns."""
+
+
 class Status(StatusModel):
     """State of the job, written by the operator."""
 
@@ -334,5 +357,7 @@ class Status(StatusModel):
     """Number of restarts of the coordinator and the workers."""
     result: ResultStatus | None = None
     """Result that the coordinator reported when the job ended."""
+    delivery: DeliveryStatus | None = None
+    """Delivery of the final model to the sites that were away when the job succeeded. Unset if none was."""
     conditions: tuple[Condition, ...] = Field((), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]})
     """Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed."""

@@ -45,11 +45,11 @@ class Outside:
         self.started.append(process)
         return process
 
-    def site(self, name, state=None, **variables):
+    def site(self, name, state=None, entrypoint="drift_task:task", **variables):
         """Start the side of an organization that allows everything; it has to find its jobs itself."""
         hub = ["--hub", self.url, "--hub-key", self.gateway.key, "--ca-file", "ca.pem"]
-        allowed = {"parameters": {"seconds": "any", "values": "any"}, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
-        rule = {"name": "*", "approval": "none", "entrypoint": "drift_task:task", **allowed}
+        allowed = {"parameters": dict.fromkeys(("seconds", "values", "held", "heldFrom"), "any"), "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
+        rule = {"name": "*", "approval": "none", "entrypoint": entrypoint, **allowed}
         (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
         return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, **variables)
 
@@ -128,6 +128,35 @@ def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):
     finally:
         cluster.kubectl(*suspend, json.dumps({"spec": {"suspended": False}}))
         cluster.kubectl("delete", "fj/stroke", f"--namespace={STUDY}")
+
+
+@pytest.mark.long
+def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside):
+    site, state = outside.site("hospital", "away", "held_task:Held"), outside.folder / "away"
+    workers = {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}
+    spec = {"rounds": 4, "quorum": {"percent": 50}, "workers": workers, "cleanPodPolicy": "All"}
+    spec |= {"security": {"secureAggregation": {"mode": "off"}}, "coordinator": {"checkpoint": {"volumeClaimTemplate": CLAIM}}}
+    job = apply_slow_job(cluster, STUDY, "away", spec, hold=3)
+    job.wait("both workers", lambda status: status.workers.ready == 2, seconds=400)
+    site.terminate()
+    assert site.wait(timeout=60) == 0
+    job.release()
+    assert job.wait_end(seconds=400) == "Completed"
+    ended = job.status()
+    assert ended.delivery.sites == ("hospital",)
+    assert not any(state.glob("away-*/report.json"))
+    job.kubectl("delete", "service", "away")
+    job.kubectl("delete", "pods", "--selector=fedcore.dev/job=away")
+
+    site = outside.site("hospital", "away", "held_task:Held")
+    after = job.wait("delivery", lambda status: not status.delivery.sites, seconds=400)
+    wait_until("what the site keeps", lambda: any(state.glob("away-*/report.json")))
+    site.terminate()
+    (report,) = state.glob("away-*/report.json")
+    assert json.loads(report.read_text())["model"]["sha256"] == ended.result.sha256
+    assert after == ended.model_copy(update={"delivery": after.delivery, "coordinator": after.coordinator})
+    assert "hospital" in job.wait_event("ModelDelivered")
+    wait_until("the cleanup", lambda: not job.pods())
 
 
 def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):

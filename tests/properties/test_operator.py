@@ -51,8 +51,11 @@ class OperatorHistory(RuleBasedStateMachine):
         policy=st.sampled_from(["Running", "All", "None"]),
         ttl=st.sampled_from([None, 0, 100]),
         started=st.sampled_from([True, True, True, False]),
+        site=st.sampled_from(["", "", "present", "away at the end"]),
     )
-    def create_job(self, replicas, percent, restarts, volume, tls, startup_deadline, active_deadline, loss_grace, policy, ttl, started):
+    def create_job(
+        self, replicas, percent, restarts, volume, tls, startup_deadline, active_deadline, loss_grace, policy, ttl, started, site
+    ):
         spec = {
             "rounds": 5,
             "task": {"entrypoint": "a:b"},
@@ -67,12 +70,17 @@ class OperatorHistory(RuleBasedStateMachine):
             spec["activeDeadlineSeconds"] = active_deadline
         if ttl is not None:
             spec["ttlSecondsAfterFinished"] = ttl
+        if site:
+            spec["workers"] |= {"replicas": replicas + 1, "sites": [{"name": "bank", "indexes": "0", "publicKey": f"ed25519:{'a' * 43}="}]}
+            spec["security"]["secureAggregation"] = {"mode": "off"}
         self.cluster = Cluster(spec)
         self.operator = Operator(self.cluster)
         self.results: set[EndReason] = set()
         if started:
             self.operator.settle()
             self.start_all("settle")
+        if started and site == "away at the end":
+            self.end_run(EndReason.COMPLETED, 0, True, "settle")
 
     # -- the cluster ------------------------------------------------------------------------------------------------------------------
 
@@ -139,12 +147,14 @@ class OperatorHistory(RuleBasedStateMachine):
             self.cluster.exit_pod(pods[0], code, message)
         self._react(reaction)
 
-    @rule(reason=RESULTS, rarely=NUMBERS, reaction=REACTIONS)
-    def end_run(self, reason, rarely, reaction):
+    @rule(reason=RESULTS, rarely=NUMBERS, undelivered=st.booleans(), reaction=REACTIONS)
+    def end_run(self, reason, rarely, undelivered, reaction):
         pods = [pod for pod in self.cluster.pods_of("coordinator") if pod["status"]["phase"] == "Running"]
         if pods and rarely % 4 == 0:
             rounds = self.cluster.job["spec"]["rounds"]
             result = {"schema": 1, "final": True, "reason": str(reason), "message": "m", "rounds": rounds, "metrics": {"accuracy": 0.9}}
+            if undelivered and "sites" in self.cluster.job["spec"]["workers"]:
+                result["undelivered"] = ["bank"]
             self.results.add(reason)
             self._record_failure()
             self._record_disruption()
@@ -188,6 +198,12 @@ class OperatorHistory(RuleBasedStateMachine):
         pod = self._pick(number, {"Pending", "Running", "Failed", "Succeeded"}, deleting=True)
         if pod is not None:
             self.cluster.remove_pod(pod)
+        self._react(reaction)
+
+    @precondition(lambda self: self.cluster.status.delivery is not None)
+    @rule(away=st.booleans(), reaction=REACTIONS)
+    def site_leaves_or_returns(self, away, reaction):
+        self.cluster.absent_sites = frozenset({"bank"} if away else ())
         self._react(reaction)
 
     @rule(exceeded=st.booleans())
@@ -294,6 +310,8 @@ class OperatorHistory(RuleBasedStateMachine):
         if not is_finished(self.cluster.status):  # it was continued
             return
         left = [pod for pod in self.cluster.pods.values() if "deletionTimestamp" not in pod["metadata"]]
+        if (status := self.cluster.status).delivery is not None and status.delivery.serving:
+            left = [pod for pod in left if pod["metadata"]["name"] != status.coordinator.pod_name]
         match self.cluster.job["spec"]["cleanPodPolicy"]:
             case "All":
                 assert left == []
@@ -302,15 +320,29 @@ class OperatorHistory(RuleBasedStateMachine):
 
     # -- invariants -------------------------------------------------------------------------------------------------------------------
 
+    def _check_delivery(self, active):
+        cluster, status, spec = self.cluster, self.cluster.status, self.cluster.job["spec"]
+        delivering = [pod["metadata"]["name"] for pod in active if "FEDCORE_DELIVERY_SECONDS" in json.dumps(pod["spec"])]
+        if status.delivery is None or not status.delivery.serving:
+            assert delivering == []
+            return
+        assert status.phase == "Succeeded"
+        assert status.checkpoint_claim
+        assert not spec.get("suspend")
+        assert not cluster.absent_sites
+        assert set(delivering) <= {status.coordinator.pod_name}
+        assert status.coordinator.pod_name in cluster.pods or self.operator.create_failures
+
     def _check_settled(self):
         cluster, status, spec = self.cluster, self.cluster.status, self.cluster.job["spec"]
-        if is_finished(status):
-            return
         active = [
             pod
             for pod in cluster.pods.values()
             if pod["status"]["phase"] in {"Pending", "Running"} and "deletionTimestamp" not in pod["metadata"]
         ]
+        if is_finished(status):
+            self._check_delivery(active)
+            return
         if spec.get("suspend"):
             assert active == [], "a suspended job has no pods"
             return

@@ -17,7 +17,7 @@ from fedcore.spec import API_VERSION, Status
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished
-from fedcore_operator.api.job import Job, RejectedJob, parse_job
+from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
 from fedcore_operator.controller import actions
 from fedcore_operator.controller.admission import ApiStatus, CreateResult, create_result, dry_run_result, needs_dry_run
 from fedcore_operator.controller.observation import CreateFailure, JobPods, Observation, ProgressPoll, parse_pod
@@ -59,6 +59,7 @@ class Cluster:
         self.now = START
         self.truth = GroundTruth()
         self.quota_exceeded = False
+        self.absent_sites = frozenset()
         self.pods = {}
         self.objects = {}
         self.statuses = []
@@ -112,7 +113,9 @@ class Cluster:
             assert after.attempt_base > max([before.attempt_base, *(entry.attempt for entry in before.worker_indexes)])
             return
         if is_finished(before):
-            assert after.observed_generation > before.observed_generation, "only a change of its spec is noted after the end"
+            if after.observed_generation == before.observed_generation:
+                delivery = {} if before.delivery is None else {"delivery": after.delivery, "coordinator": after.coordinator}
+                assert after == before.model_copy(update=delivery), "only a change of its spec and deliveries are noted after the end"
             assert (after.result, after.completion_time, after.phase) == (before.result, before.completion_time, before.phase)
         assert after.coordinator.attempt >= before.coordinator.attempt
         assert after.coordinator.restarts >= before.coordinator.restarts
@@ -132,6 +135,8 @@ class Cluster:
     def create_pod(self, manifest):
         name = manifest["metadata"]["name"]
         self.assert_active()
+        if is_finished(self.status):
+            assert name.startswith("mnist-coordinator-"), "a delivery needs no workers"
         if name in self.pods:
             return ApiStatus(409)
         if self.quota_exceeded:
@@ -150,7 +155,8 @@ class Cluster:
         return ApiStatus(201)
 
     def assert_active(self):
-        assert not is_finished(self.status), "nothing is created after the end"
+        status = self.status
+        assert not is_finished(status) or (status.delivery and status.delivery.serving), "nothing else is created after the end"
         assert not self.job["spec"].get("suspend"), "nothing is created while suspended"
 
     def delete_pod(self, name, uid):
@@ -286,8 +292,10 @@ class Operator:
         raw_pods = cluster.pods if self._stale_pods is None else self._stale_pods
         pods = [pod for raw_pod in raw_pods.values() if (pod := parse_pod(raw_pod, raw["metadata"]["uid"]))]
         job = parse_job(raw)
+        if isinstance(job, Job) and job.spec.workers.sites:
+            job = with_sites(job, {}, "ed25519:coordinator", cluster.now)
         dry_run = dry_run_result(ApiStatus(201)) if needs_dry_run(job, SETTINGS) and dry_run_manifests(job, SETTINGS) else None
-        observed = Observation(JobPods.of(pods), self.poll, dry_run, tuple(self.create_failures.values()))
+        observed = Observation(JobPods.of(pods), self.poll, dry_run, tuple(self.create_failures.values()), cluster.absent_sites)
         decision = reconcile(job, observed, SETTINGS, cluster.now)
         again = reconcile(with_fields(job, status=decision.status), observed, SETTINGS, cluster.now)
         if decision.requeue_at != cluster.now:

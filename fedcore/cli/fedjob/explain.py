@@ -235,6 +235,7 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         kept = f"in {snapshot.url}" if snapshot.url else snapshot.claim and f"on the claim {snapshot.claim}"
         if kept:
             yield (f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n {snapshot.namespace} --model`",)
+        yield from _delivery(snapshot, now)
         resume = f"`kubectl fedjob resume {snapshot.name} -n {snapshot.namespace}"
         further = {
             EndReason.COMPLETED: f"increase its rounds: {resume} --rounds N`",
@@ -251,6 +252,25 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         yield (f"It has been changed since: {accepted.message}",)
     elif accepted is not None and accepted.status != "True" and accepted.observed_generation > end.observed_generation:
         yield (f"It does not continue ({accepted.reason}): {accepted.message}",)
+
+
+def _delivery(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
+    """Name the sites that lack the final model, and say when they get it."""
+    delivery = snapshot.status.delivery
+    if delivery is None or not delivery.sites:
+        return
+    yield (f"The final model has not reached {named(list(delivery.sites))}",)
+    if delivery.obstacle:
+        yield (f"It cannot be delivered: {delivery.obstacle}",)
+        return
+    if delivery.serving:
+        yield (f"It is being delivered to {named(list(delivery.serving))} by {snapshot.status.coordinator.pod_name}",)
+    else:
+        left = ((delivery.not_before or now) - now).total_seconds()
+        delay = f", in {span(left)} at the earliest" if left > 0 else ""
+        yield (f"A site gets it when it returns{delay}, unless the site is suspended or the job is deleted",)
+    if delivery.last_failure:
+        yield (f"The last attempt failed{_quoted(delivery.last_failure)}",)
 
 
 def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from fedcore_operator.controller.actions import DeleteJob, DeletePod
+from fedcore_operator.controller.delivery import is_delivering
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -29,7 +30,7 @@ def plan_cleanup(status: Status, job: Job, observed: Observation, now: datetime)
     if policy == "None" or now < ended + _POD_GRACE:
         return ()
     pods = (pod for pod in observed.pods.all if pod.deletion_deadline is None and (policy == "All" or not pod.terminated))
-    return tuple(DeletePod(pod.name, pod.uid) for pod in pods)
+    return tuple(DeletePod(pod.name, pod.uid) for pod in pods if not is_delivering(status, pod))
 
 
 def next_cleanup(status: Status, job: Job, observed: Observation, now: datetime) -> datetime | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.reasons import SUCCESSES, EndReason
-from fedcore.spec.status import ProgressStatus, ResultStatus
+from fedcore.spec.status import DeliveryStatus, ProgressStatus, ResultStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, set_condition
 from fedcore_operator.api.job import Job
 from fedcore_operator.controller.progress import format_best, format_metrics, metric_fields, set_final_progress
@@ -58,7 +58,9 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     if best is not None:
         final["best"] = best
     progress = (status.progress or ProgressStatus()).model_copy(update=final)
-    return _end(status.model_copy(update={"progress": progress}), job, ConditionType.COMPLETE, result.reason, message, now)
+    delivery = DeliveryStatus(sites=result.undelivered, first_attempt=status.coordinator.attempt + 1) if result.undelivered else None
+    status = status.model_copy(update={"progress": progress, "delivery": delivery})
+    return _end(status, job, ConditionType.COMPLETE, result.reason, message, now)
 
 
 def fail(status: Status, job: StoredJob, reason: EndReason | str, message: str, now: datetime) -> Status:

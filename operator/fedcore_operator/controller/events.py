@@ -73,6 +73,17 @@ def continued_event(job: Job) -> KubeEvent:
     return KubeEvent("Normal", "Continued", message)
 
 
+def delivery_events(before: Status, after: Status) -> Iterator[KubeEvent]:
+    """Yield the event for an attempt to deliver the final model that has ended."""
+    old, new = before.delivery, after.delivery
+    if old is None or new is None:
+        return
+    if delivered := [name for name in old.sites if name not in new.sites]:
+        yield KubeEvent("Normal", "ModelDelivered", f"the final model was delivered to {first_names(delivered, 5)}")
+    elif new.failures > old.failures:
+        yield KubeEvent("Warning", "ModelNotDelivered", f"{first_names(old.serving, 5)}: {new.last_failure}")
+
+
 def create_failure_event(job: StoredJob, failure: CreateFailure) -> KubeEvent:
     """Return the event for an object that the API server refused."""
     pod = "" if failure.attempt is None else f"{names.pod_name(job, failure.index, failure.attempt)}: "

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.reasons import EndReason
+from fedcore.spec.status import UNDELIVERED_SITES
 from fedcore.spec.times import parse_time
 from fedcore.text import one_line
 from fedcore_operator.api import names
@@ -36,6 +37,8 @@ class Observation:
     """Result of the dry run of the job's pods, if one was needed."""
     create_failures: tuple[CreateFailure, ...] = ()
     """For each pod, and each object that all pods need, the failure of its last creation, until one succeeds."""
+    absent_sites: frozenset[str] = frozenset()
+    """Names of the namespace's FederatedSites that the hub has not seen in the last minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +162,8 @@ class CoordinatorResult:
     main_metric: str | None = None
     best_round: int | None = None
     best_value: float | None = None
+    undelivered: tuple[str, ...] = ()
+    """Sites that lack the final model."""
 
 
 def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
@@ -277,6 +282,7 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         return None
     rounds, metrics = report.get("rounds"), report.get("metrics")
     best_round, best_value = report.get("best_round"), report.get("best_value")
+    sites = report["undelivered"][:UNDELIVERED_SITES] if isinstance(report.get("undelivered"), list) else []
     return CoordinatorResult(
         reason=EndReason(reason),
         message=_text(report, "message"),
@@ -289,6 +295,7 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         main_metric=_text(report, "main_metric") or None,
         best_round=best_round if isinstance(best_round, int) else None,
         best_value=best_value if isinstance(best_value, float) else None,
+        undelivered=tuple(one_line(name)[:128] for name in sites if isinstance(name, str)),
     )
 
 

@@ -19,7 +19,8 @@ from fedcore_operator.controller.cleanup import next_cleanup, plan_cleanup
 from fedcore_operator.controller.completion import apply_result
 from fedcore_operator.controller.continuation import asks_to_continue
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
-from fedcore_operator.controller.events import continued_event, job_events, rejected_job_events
+from fedcore_operator.controller.delivery import next_delivery, plan_delivery, set_delivery
+from fedcore_operator.controller.events import continued_event, delivery_events, job_events, rejected_job_events
 from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
 from fedcore_operator.controller.progress import set_progress
@@ -69,8 +70,7 @@ def reconcile(job: Job | RejectedJob, observed: Observation, settings: OperatorS
         return _continue(job, observed, settings, now)
     if is_finished(before):
         status = ignore_change(before, job, now)
-        events = rejected_job_events(before, status)
-        return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
+        return _after_end(status, job, observed, settings, rejected_job_events(before, status), now)
     status = _next_status(before, job, observed, settings, now)
     status = status.model_copy(
         update={"observed_generation": job.generation, "observed_resume_count": job.spec.resume_count, "phase": phase(status)}
@@ -82,7 +82,26 @@ def reconcile(job: Job | RejectedJob, observed: Observation, settings: OperatorS
         )
     if asks_to_continue(replace(job, status=status)):  # the rounds were raised too late for the coordinator
         return Decision(status, (), events, now)
-    return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
+    return _after_end(status, job, observed, settings, events, now)
+
+
+def _after_end(
+    status: Status,
+    job: Job,
+    observed: Observation,
+    settings: OperatorSettings,
+    events: tuple[KubeEvent, ...],
+    now: datetime,
+    *,
+    expires: bool = True,
+) -> Decision:
+    """Decide about a job that has ended: deliver its model to sites that return, and clean up. ``expires``: whether its TTL applies."""
+    status = set_delivery(status, job, observed, settings, now)
+    actions = tuple(action for action in plan_cleanup(status, job, observed, now) if expires or not isinstance(action, DeleteJob))
+    if DeleteJob(job.uid) not in actions:
+        actions += tuple(action for action in plan_delivery(status, job, observed, settings, now) if action not in actions)
+    times = filter(None, (next_cleanup(status, job, observed, now), next_delivery(status, now)))
+    return Decision(status, actions, (*events, *delivery_events(job.status, status)), min(times, default=None))
 
 
 def _continue(job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Decision:
@@ -95,10 +114,9 @@ def _continue(job: Job, observed: Observation, settings: OperatorSettings, now: 
     events = rejected_job_events(job.status, status)
     accepted = condition(status, ConditionType.ACCEPTED)
     if accepted is not None and accepted.reason == Reason.CANNOT_CONTINUE:
-        return Decision(status, plan_cleanup(status, job, observed, now), events, next_cleanup(status, job, observed, now))
+        return _after_end(status, job, observed, settings, events, now)
     # The cause may go away, so the TTL must not delete the job.
-    actions = tuple(action for action in plan_cleanup(status, job, observed, now) if not isinstance(action, DeleteJob))
-    return Decision(status, actions, events, now + _INACTIVE_INTERVAL)
+    return replace(_after_end(status, job, observed, settings, events, now, expires=False), requeue_at=now + _INACTIVE_INTERVAL)
 
 
 def _reconcile_rejected(job: RejectedJob, observed: Observation, now: datetime) -> Decision:

@@ -64,6 +64,7 @@ def reopen(status: Status, job: Job, observed: Observation, images: Images, now:
             "start_time": now,
             "completion_time": None,
             "result": None,
+            "delivery": None,
             "progress": progress,
             "images": images,
             "checkpoint_claim": mounted_claim(job),

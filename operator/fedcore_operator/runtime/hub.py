@@ -28,7 +28,7 @@ from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 from fedcore.sites.code_reports import CodeReports
-from fedcore.sites.offers import Offer, SiteReport, sign_offers
+from fedcore.sites.offers import DELIVERING, Offer, SiteReport, sign_offers
 from fedcore.spec import KIND
 from fedcore.spec.federated_site import SITE_KIND, RefusedJob, SiteStatus, admitted
 from fedcore_operator.api.conditions import is_finished
@@ -197,8 +197,9 @@ class Hub:
         self._code = {job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()}
         for key, job in self.jobs.items():
             known = self.sites.get(JobKey(key.namespace, name))
+            delivery = job.status.delivery
             for named in job.spec.workers.sites:
-                if named.name != name:
+                if named.name != name or (delivery is not None and name not in delivery.serving):
                     continue
                 site = admitted(named, {} if known is None else {name: known}, now)
                 if not site.suspended and is_proven(site.public_key):
@@ -215,7 +216,7 @@ class Hub:
                         path=f"/jobs/{job.namespace}/{job.name}",
                         coordinator_key=job.status.coordinator.public_key,
                         code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
-                        phase=job.status.phase,
+                        phase=job.status.phase if delivery is None else DELIVERING,
                         restarts=0 if job.status.continuation is None else job.status.continuation.count,
                     )
 
@@ -238,9 +239,11 @@ class Hub:
 
 
 def _open_job(raw: Mapping[str, Any]) -> Job | None:
-    """Parse a job if sites can take part in it now."""
+    """Parse a job if sites can take part in it now, or fetch its final model."""
     job = parse_job(raw)
-    if not isinstance(job, Job) or job.deleting or job.spec.suspend or is_finished(job.status):
+    if not isinstance(job, Job) or job.deleting or job.spec.suspend:
+        return None
+    if is_finished(job.status) and not (job.status.delivery and job.status.delivery.serving):
         return None
     return job if job.spec.workers.sites and job.status.coordinator.public_key else None
 

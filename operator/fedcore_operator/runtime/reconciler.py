@@ -146,7 +146,8 @@ class Reconciler:
             job = with_sites(job, await self.sites.read(key.namespace), self._executor.credentials.coordinator_key(job), now)
         pods = await self._warnings.add(key, pods, now)
         dry_run = await self._dry_run(job) if needs_dry_run(job, self._settings) else None
-        observed = Observation(JobPods.of(pods), self._poll(key, job, pods), dry_run, tuple(state.create_failures.values()))
+        failures, absent = tuple(state.create_failures.values()), self.sites.absent(key.namespace, now)
+        observed = Observation(JobPods.of(pods), self._poll(key, job, pods), dry_run, failures, absent)
         cpu_started = time.process_time()
         decision = reconcile(job, observed, self._settings, now)
         cpu_seconds += time.process_time() - cpu_started

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec.federated_site import SITE_KIND
+from fedcore.spec.times import parse_time
 from fedcore_operator.api.job import parse_site
 from fedcore_operator.errors import ApiRequestError
 
@@ -15,6 +17,11 @@ if TYPE_CHECKING:
     from fedcore.spec.federated_site import SiteSpec
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
 
+_REPORT_INTERVAL = timedelta(minutes=1)
+"""How often the hub writes ``lastSeen`` of a site that keeps polling."""
+_ABSENT_AFTER = 3 * _REPORT_INTERVAL
+_NEVER = datetime.min.replace(tzinfo=UTC)
+
 
 class SiteCache:
     """Who may take part in the jobs of a namespace."""
@@ -22,6 +29,8 @@ class SiteCache:
     def __init__(self, kube: KubernetesApi) -> None:
         self._kube = kube
         self._known: dict[str, Mapping[str, SiteSpec]] = {}
+        self._seen: dict[str, dict[str, datetime]] = {}
+        """When the hub last saw each site, by namespace and name."""
         self._changes: Counter[str] = Counter()
         """Number of changes by namespace, so that a response that predates the last change is discarded."""
 
@@ -41,15 +50,22 @@ class SiteCache:
             raise ApiRequestError(f"cannot read the FederatedSites: {response.status.message}", response.status.code)
         parsed = {raw["metadata"]["name"]: parse_site(raw) for raw in response.body.get("items") or ()}
         found = {name: site for name, site in parsed.items() if site is not None}
+        self._seen[namespace] = {raw["metadata"]["name"]: _last_seen(raw) for raw in response.body.get("items") or ()}
         if before == self._changes[namespace]:
             self._known[namespace] = found
         return found
 
+    def absent(self, namespace: str, now: datetime) -> frozenset[str]:
+        """Return the names of the sites that the hub has not seen lately. Call `read` first."""
+        return frozenset(name for name, seen in self._seen.get(namespace, {}).items() if now - seen > _ABSENT_AFTER)
+
     def handle_event(self, kind: str | None, raw: Mapping[str, Any]) -> bool:
-        """Handle a watch event, and return whether it affects the namespace's jobs. A status change does not."""
+        """Handle a watch event, and return whether it affects the namespace's jobs. A status does only if the site is back."""
         namespace, name = raw["metadata"]["namespace"], raw["metadata"]["name"]
-        if kind != "DELETED" and parse_site(raw) == self._known.get(namespace, {}).get(name):
-            return False
+        if kind != "DELETED" and name in self._known.get(namespace, {}) and parse_site(raw) == self._known[namespace][name]:
+            seen = self._seen[namespace]
+            before, seen[name] = seen[name], max(seen[name], _last_seen(raw))
+            return seen[name] - before > _REPORT_INTERVAL
         self.forget(namespace)
         return True
 
@@ -57,3 +73,8 @@ class SiteCache:
         """Read the sites of a namespace again when they are next needed."""
         self._changes[namespace] += 1
         self._known.pop(namespace, None)
+
+
+def _last_seen(raw: Mapping[str, Any]) -> datetime:
+    text = (raw.get("status") or {}).get("lastSeen")
+    return parse_time(text) if text else _NEVER

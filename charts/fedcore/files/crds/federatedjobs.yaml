@@ -1607,6 +1607,51 @@ spec:
                     type: string
                     maxLength: 64
                 required: [reason]
+              delivery:
+                description: Delivery of the final model to the sites that were away when the job succeeded. Unset if none was.
+                type: object
+                properties:
+                  sites:
+                    description: Sites that still lack the final model. If there are more than 32, the others follow later.
+                    type: array
+                    maxItems: 32
+                    items:
+                      type: string
+                      maxLength: 128
+                    x-kubernetes-list-type: atomic
+                  serving:
+                    description: Those that have returned, and for which a coordinator runs now.
+                    type: array
+                    maxItems: 32
+                    items:
+                      type: string
+                      maxLength: 128
+                    x-kubernetes-list-type: atomic
+                  startTime:
+                    description: Time at which the current attempt was started. Unset between attempts.
+                    type: string
+                    format: date-time
+                  notBefore:
+                    description: Earliest start of the next attempt.
+                    type: string
+                    format: date-time
+                  firstAttempt:
+                    description: First attempt of the coordinator that only delivers.
+                    type: integer
+                    minimum: 1
+                  failures:
+                    description: Number of consecutive attempts that delivered nothing. It determines the delay of the next one.
+                    type: integer
+                    minimum: 0
+                  lastFailure:
+                    description: Why the last of them delivered nothing.
+                    type: string
+                    maxLength: 1024
+                  obstacle:
+                    description: Why the model cannot be delivered, even if a site returns.
+                    type: string
+                    maxLength: 1024
+                required: [firstAttempt]
               conditions:
                 description: Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed.
                 type: array
