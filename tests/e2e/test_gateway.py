@@ -48,7 +48,8 @@ class Outside:
     def site(self, name, state=None, entrypoint="drift_task:task", **variables):
         """Start the side of an organization that allows everything; it has to find its jobs itself."""
         hub = ["--hub", self.url, "--hub-key", self.gateway.key, "--ca-file", "ca.pem"]
-        allowed = {"parameters": dict.fromkeys(("seconds", "values", "held", "heldFrom"), "any"), "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
+        parameters = dict.fromkeys(("seconds", "values", "held", "heldFrom"), "any")
+        allowed = {"parameters": parameters, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
         rule = {"name": "*", "approval": "none", "entrypoint": entrypoint, **allowed}
         (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
         return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, **variables)

@@ -133,6 +133,7 @@ def test_events_of_the_operator_are_all_known():
     posted = set(re.findall(r'Event\("\w+", "(\w+)"', source))
     by_status = {"NotAccepted", "Suspended", "Resumed", "Started", "CoordinatorRestarted", "WorkerRestarted", "WorkerDisrupted"}
     by_status |= {"PodCreateFailed", "WorkerGaveUp", "BelowQuorum", "QuorumRegained", "RoundCompleted", "Continued"}
+    by_status |= {"ModelDelivered", "ModelNotDelivered"}
     assert posted - by_status == {"RestartedFromRoundOne"}
 
 
@@ -328,3 +329,19 @@ def test_it_names_who_the_coordinator_is_waiting_for():
     for message in ("quorum lost", f"quorum lost. {sentence}"):
         assert told(failed("QuorumLost", message, progress={"missing": missing})).count(sentence) == 1
     assert sentence not in told(failed("CheckpointFailed", progress={"missing": missing}))
+
+
+@pytest.mark.parametrize(
+    ("delivery", "words"),
+    [
+        ({}, "A site gets it when it returns"),
+        ({"serving": ["bank"]}, "It is being delivered to bank"),
+        ({"lastFailure": "its pod was deleted"}, "The last attempt failed: its pod was deleted"),
+        ({"obstacle": "the job is suspended"}, "It cannot be delivered: the job is suspended"),
+    ],
+)
+def test_it_names_the_sites_that_lack_the_final_model(delivery, words):
+    complete = ("Complete", "True", "Completed", "20 rounds")
+    text = " ".join(told(job(VALID, complete, delivery={"sites": ["bank", "clinic"], "firstAttempt": 2, **delivery})).split())
+    assert "The final model has not reached bank and clinic" in text
+    assert words in text

@@ -201,3 +201,19 @@ def test_a_site_is_told_which_code_the_others_have(keys):
         assert (offer.code.site, offer.code.files) == ("hospital", {"task.py": "0" * 16})
 
     asyncio.run(scenario())
+
+
+def test_a_job_that_has_succeeded_is_offered_only_to_the_sites_that_are_served(keys):
+    async def scenario():
+        cluster = Cluster()
+        end = {"type": "Complete", "status": "True", "reason": "Completed", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+        for name, served in (("sepsis", ["hospital"]), ("stroke", [])):
+            ended = job("study", name, "hospital", "bank", phase="Succeeded")
+            ended["status"] |= {"conditions": [end], "delivery": {"sites": ["hospital", "bank"], "serving": served, "firstAttempt": 2}}
+            cluster.objects["FederatedJob"].append(ended)
+        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        async with serving(cluster) as jobs:
+            assert [(one.name, one.phase) for one in await jobs("hospital", keys[0])] == [("sepsis", "Delivering")]
+            assert await jobs("bank", keys[1]) == ()
+
+    asyncio.run(scenario())

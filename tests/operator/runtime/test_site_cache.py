@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from datetime import UTC, datetime
 
 import pytest
 
@@ -10,6 +11,7 @@ from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.errors import ApiRequestError
+from fedcore_operator.runtime.site_cache import SiteCache
 from tests.operator.runtime.test_reconciler import CREDENTIALS, KEY, MemoryApi, start
 
 HOSPITAL = f"ed25519:{'a' * 43}="
@@ -71,6 +73,19 @@ def test_only_a_new_spec_is_a_change(api):
         assert not reconciler.sites.handle_event("MODIFIED", {**site(), "status": {"version": "2"}})
 
     asyncio.run(scenario())
+
+
+def test_a_site_that_returns_is_noticed_and_one_that_stays_costs_no_reconcile(api):
+    def seen(minute):
+        return {**site(), "status": {"lastSeen": f"2026-11-25T12:{minute:02}:00Z"}}
+
+    sites, now = SiteCache(api), datetime(2026, 11, 25, 12, 10, tzinfo=UTC)
+    api.sites = (seen(0),)
+    asyncio.run(sites.read(KEY.namespace))
+    assert not sites.handle_event("MODIFIED", seen(1))
+    assert sites.absent(KEY.namespace, now) == {"hospital"}
+    assert sites.handle_event("MODIFIED", seen(9))
+    assert not sites.absent(KEY.namespace, now)
 
 
 def test_nobody_is_shut_out_because_the_sites_cannot_be_read(api):

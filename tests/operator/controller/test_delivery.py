@@ -1,0 +1,155 @@
+"""A site that was away when a job succeeded gets the final model when it returns, and the job's result stays as it is."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from fedcore_operator.api.names import ATTEMPT_LABEL
+from fedcore_operator.controller.events import delivery_events
+from support.cluster_model import Operator
+from tests.operator.controller.test_continuation import change, job_input, settle, started
+
+SITES = ("bank", "clinic")
+DELIVERING = "mnist-coordinator-2"
+
+
+def report(cluster, *undelivered, reason="Completed"):
+    result = {"schema": 1, "final": True, "reason": reason, "message": "m", "rounds": 5, "undelivered": undelivered}
+    cluster.exit_pod(cluster.pods_of("coordinator")[-1], int(reason != "Completed"), json.dumps(result))
+    settle(cluster)
+    return cluster.status.delivery
+
+
+def succeeded(**spec):
+    """Return a cluster whose job succeeded weeks ago, while both of its sites were away."""
+    sites = [{"name": name, "indexes": str(index), "publicKey": f"ed25519:{name[0] * 43}="} for index, name in enumerate(SITES)]
+    cluster = started(workers={"replicas": 3, "sites": sites}, security={"secureAggregation": {"mode": "off"}}, **spec)
+    cluster.absent_sites = frozenset(SITES)
+    cluster.exit_pod(cluster.pods_of("worker")[0], 0, json.dumps({"schema": 1, "reason": "stopped"}))
+    report(cluster, *SITES)
+    wait(cluster, days=40)
+    return cluster
+
+
+def wait(cluster, **time):
+    cluster.now += timedelta(**time)
+    settle(cluster)
+    return cluster.status.delivery
+
+
+def see(cluster, *present):
+    cluster.absent_sites = frozenset(SITES) - set(present)
+    return wait(cluster)
+
+
+def running(cluster):
+    return [
+        name for name, pod in cluster.pods.items() if pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]
+    ]
+
+
+def awaited(cluster):
+    return [site["name"] for site in job_input(cluster)["spec"]["workers"]["sites"] if not site["suspended"]]
+
+
+@pytest.mark.parametrize(("policy", "left"), [("All", []), ("None", ["mnist-coordinator-1", "mnist-coordinator-3", "mnist-worker-2-1"])])
+def test_each_site_is_served_when_it_returns(policy, left):
+    cluster = succeeded(cleanPodPolicy=policy)
+    ended = cluster.status
+    assert (ended.delivery.sites, running(cluster)) == (SITES, [])
+    for attempt, site, others in ((2, "clinic", ("bank",)), (3, "bank", ())):
+        cluster.objects.clear()
+        wait(cluster, minutes=1)
+        assert see(cluster, site).serving == (site,)
+        assert (running(cluster), awaited(cluster)) == ([f"mnist-coordinator-{attempt}"], [site])
+        assert cluster.objects["Service", "mnist"]["spec"]["selector"][ATTEMPT_LABEL] == str(attempt)
+        mounted = [one["secret"]["secretName"] for one in cluster.pods_of("coordinator")[-1]["spec"]["volumes"] if "secret" in one]
+        assert all(("Secret", name) in cluster.objects for name in mounted)
+        assert ("NetworkPolicy", "mnist-coordinator") in cluster.objects
+        assert "PersistentVolumeClaim" not in {kind for kind, _ in cluster.objects}, "an empty volume has no model"
+        before = cluster.status
+        assert report(cluster, *others).sites == others
+        assert [one.message for one in delivery_events(before, cluster.status)] == [f"the final model was delivered to {site}"]
+    assert sorted(cluster.pods) == left
+    assert cluster.status == ended.model_copy(update={"delivery": cluster.status.delivery, "coordinator": cluster.status.coordinator})
+
+
+def test_attempts_that_deliver_nothing_become_rare():
+    cluster = succeeded()
+    see(cluster, *SITES)
+    delays = []
+    for _ in range(13):
+        delivery = report(cluster, *SITES)
+        delays.append((delivery.not_before - cluster.now).total_seconds())
+        operator = Operator(cluster)
+        operator.settle()
+        assert operator.requeue_at == delivery.not_before
+        assert not wait(cluster, seconds=delays[-1] - 1).serving
+        assert wait(cluster, seconds=1).serving == SITES
+    assert (delays[:3], delays[-2:], delivery.last_failure) == ([60, 120, 240], [86_400] * 2, "no site fetched the model in time")
+    assert len(cluster.pods_of("coordinator")) == 2
+    assert report(cluster, "bank").failures == 0
+
+
+def test_a_coordinator_that_finds_no_run_neither_trains_nor_fails_the_job():
+    cluster = succeeded()
+    see(cluster, "bank")
+    delivery = report(cluster, reason=job_input(cluster)["end"]["reason"])
+    assert (delivery.sites, cluster.status.phase) == (SITES, "Succeeded")
+    assert "exit code 1" in delivery.last_failure
+
+
+def test_an_attempt_has_a_time_limit():
+    cluster = succeeded(cleanPodPolicy="None")
+    cluster.quota_exceeded, cluster.absent_sites = True, frozenset()
+    operator = Operator(cluster)
+    for _ in range(2):
+        operator.settle()
+        cluster.now += timedelta(minutes=15)
+    assert cluster.status.delivery.last_failure == "its pod did not start: exceeded quota"
+    cluster.quota_exceeded = False
+    wait(cluster)
+    assert wait(cluster, minutes=74).serving
+    assert (wait(cluster, minutes=1).last_failure, running(cluster)) == ("mnist-coordinator-3 did not exit in time", [])
+
+
+def test_nobody_waits_for_a_site_that_leaves_or_is_suspended():
+    cluster = succeeded(cleanPodPolicy="None")
+    see(cluster, *SITES)
+    see(cluster, "bank")
+    assert (running(cluster), awaited(cluster)) == ([DELIVERING], ["bank"])
+    cluster.edit(lambda spec: spec["workers"]["sites"][0].update(suspended=True))
+    assert (wait(cluster).sites, running(cluster)) == (SITES, [])
+
+
+@pytest.mark.parametrize(
+    ("spec", "later", "obstacle"),
+    [
+        ({"coordinator": {"checkpoint": {"ephemeral": True}}}, {}, "no checkpoint volume or bucket"),
+        ({}, {"suspend": True}, "suspended"),
+        ({}, {"coordinator": {"template": {"spec": {"serviceAccountName": "admin"}}}}, "serviceAccountName"),
+    ],
+)
+def test_it_says_why_the_model_cannot_be_delivered(spec, later, obstacle):
+    cluster = succeeded(**spec)
+    change(cluster, **later)
+    assert obstacle in see(cluster, *SITES).obstacle
+    assert running(cluster) == []
+
+
+def test_a_job_that_continues_waits_for_its_volume():
+    cluster = succeeded()
+    see(cluster, "bank")
+    assert change(cluster, rounds=8).delivery is None
+    assert running(cluster) == ["mnist-worker-2-2"]
+    report(cluster, "clinic")
+    assert (cluster.status.result, job_input(cluster)["continuations"], "end" in job_input(cluster)) == (None, 1, False)
+    assert "mnist-coordinator-3" in running(cluster)
+
+
+def test_the_ttl_deletes_a_job_whose_sites_have_not_returned():
+    cluster = succeeded(ttlSecondsAfterFinished=41 * 86_400)
+    assert cluster.pods
+    wait(cluster, days=1)
+    assert cluster.pods == {}
