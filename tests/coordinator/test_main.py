@@ -336,7 +336,7 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
     assert not list((coordinator.run_dir / "spool").iterdir())
     results = [event["result"] for event in coordinator.events("update")]
     assert sorted(results) == ["accepted"] * 3 + ["duplicate"] * 2 + ["stale"] * 2
-    assert "has completed its 3 rounds" in refused(job(rounds=3))
+    assert "contains a run of" in refused(job(rounds=3).replace("demo", "other"))
 
 
 # -- stop and go on ---------------------------------------------------------------------------------------------------------------------
