@@ -331,7 +331,7 @@ class OperatorHistory(RuleBasedStateMachine):
         assert not spec.get("suspend")
         assert not cluster.absent_sites
         assert set(delivering) <= {status.coordinator.pod_name}
-        assert status.coordinator.pod_name in cluster.pods or self.operator.create_failures
+        assert status.coordinator.pod_name in cluster.pods or self.operator.create_failures or cluster.has_expired
 
     def _check_settled(self):
         cluster, status, spec = self.cluster, self.cluster.status, self.cluster.job["spec"]

@@ -60,6 +60,8 @@ class Cluster:
         self.truth = GroundTruth()
         self.quota_exceeded = False
         self.absent_sites = frozenset()
+        self.has_expired = False
+        """Whether the operator has deleted the job. The model keeps it."""
         self.pods = {}
         self.objects = {}
         self.statuses = []
@@ -171,6 +173,7 @@ class Cluster:
 
     def delete_job(self, uid):
         assert uid == self.job["metadata"]["uid"]
+        self.has_expired = True
         self.pods.clear()  # as garbage collection does
 
     def remove_pod(self, pod):
