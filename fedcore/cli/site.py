@@ -145,6 +145,7 @@ def serve(
     run_dir: Annotated[
         Path | None, typer.Option(help="Output directory; a run in it is resumed. Default: run in the hub's directory.")
     ] = None,
+    metrics_port: Annotated[int | None, typer.Option(help="Local port for metrics and the live page; 0 picks one. Default: 9464.")] = None,
 ) -> None:
     """As the organizer, admit the sites' replies and start the coordinator of the hub's job.
 
@@ -159,6 +160,7 @@ def serve(
         arguments, variables = HubDirectory(hub_dir).coordinator_options()
     for name, value in variables.items():
         os.environ.setdefault(name, value)
+    arguments = [*arguments, *([] if metrics_port is None else [f"--metrics-port={metrics_port}"])]
     coordinator_app()([*arguments, f"--run-dir={run_dir or hub_dir / 'run'}"], prog_name="fedcore site serve")
 
 

@@ -132,7 +132,7 @@ class Client:
         self._state = {} if state is None else state
         self._initial = {_TASK + name: np.array(value) for name, value in self._state.items()}
         self._accepted = accepted
-        self._has_snapshot = False
+        self._has_snapshot = self._lost_state = False
 
     @classmethod
     def of_task(
@@ -159,7 +159,7 @@ class Client:
         """
         carried = self._restore(order)
         base = ModelBytes(file.layout, memoryview(bytes(file.body) if self._pipeline.needs_base else b""))
-        report = self._trainer.train(order, file, activity, request)
+        report = self._noting_loss(self._trainer.train(order, file, activity, request))
         if activity.superseded.is_set():
             return None
         if report.declined:
@@ -177,6 +177,7 @@ class Client:
         snapshot = _prefixed(_TASK, self._state) | _prefixed(_UPLOAD, update.state)
         if snapshot or self._has_snapshot or self._initial or self._accepted is not None:
             self._store.write(order.round, snapshot)
+            report = report.model_copy(update={"has_state": True}) if snapshot else report
         if isinstance(body, SealedUpdate):
             return Contribution(report, sealed=body)
         return Contribution(report, body, codec.name if codec.compresses else "")
@@ -184,17 +185,20 @@ class Client:
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._trainer.evaluate(order, file)
+        return self._noting_loss(self._trainer.evaluate(order, file))
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._trainer.finish(order, file)
+        return self._noting_loss(self._trainer.finish(order, file))
+
+    def _noting_loss(self, report: UpdateReport) -> UpdateReport:
+        return report.model_copy(update={"lost_state": True}) if self._lost_state else report
 
     def _restore(self, order: TaskOrder) -> Weights:
         """Return to the state after the last update that counted, and return the part that belongs to the pipeline."""
-        snapshots = self._store.discard_after(last_counted(order))
-        self._has_snapshot = bool(snapshots)
+        snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
+        self._has_snapshot, self._lost_state = bool(snapshots), bool(order.has_state and not snapshots)
         if not snapshots:
             return self._load({name: value.copy() for name, value in self._initial.items()})
         for number, pending in snapshots:

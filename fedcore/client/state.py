@@ -9,6 +9,9 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+import numpy as np
+import xxhash
+
 from fedcore.files.sync import sync_directory, write_atomically
 from fedcore.tensors.errors import WeightsFormatError
 from fedcore.tensors.weights_file import WeightsFile
@@ -19,6 +22,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _PENDING, _COMMITTED = "pending", "safetensors"
+_CHECKSUM = "checksum"
+"""Tensor with the XXH3 of the file, computed while it is zero."""
 _KEPT = 2
 """Committed snapshots to keep. A restarted coordinator may go back by one: to an older checkpoint, or to before a late update."""
 
@@ -37,28 +42,33 @@ class StateStore:
 
     def write(self, round_number: int, arrays: Weights) -> None:
         """Store the state after training as a pending snapshot. The arrays may have any shape, and any dtype that can be averaged."""
-        file = WeightsFile.encode(arrays)
+        file = WeightsFile.encode({**arrays, _CHECKSUM: np.zeros(8, np.uint8)})
+        _stored_checksum(file)[:] = xxhash.xxh3_64_digest(file.body)
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(self._path(round_number, _PENDING), file.body, mode=0o600)
         sync_directory(self._folder)
 
-    def discard_after(self, counted: int) -> list[tuple[int, bool]]:
+    def discard_after(self, counted: int, *, has_state: bool = False) -> list[tuple[int, bool]]:
         """Delete the snapshots of rounds after ``counted``. Return the round of each other one, oldest first, and whether it is pending.
+
+        With ``has_state``, a snapshot of the round ``counted`` is known to have been written.
 
         Raises
         ------
         WeightsFormatError
-            The run has gone back further than the snapshots reach. Nothing was deleted.
+            There are snapshots, but not the one that is needed: they are out of date, or the run has gone back too far. None was deleted.
         """
         try:
             names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - half the time, for each simulated client
         except FileNotFoundError:
             return []
         snapshots = sorted((int(number), kind) for number, _, kind in names if number.isdigit() and kind in {_PENDING, _COMMITTED})
-        if 0 < counted < min(snapshots, default=(0,))[0] and sum(kind == _COMMITTED for _, kind in snapshots) >= _KEPT:
+        kept = [number for number, kind in snapshots if number <= counted or kind == _COMMITTED]
+        is_too_new = len(kept) >= _KEPT and 0 < counted < kept[0]
+        if is_too_new or (has_state and kept and counted not in kept):
             raise WeightsFormatError(
-                f"the run has gone back to round {counted}, but the oldest client state is that of round {snapshots[0][0]}; "
-                f"restore a later checkpoint, or delete {self._folder} to go on with the initial client state"
+                f"the client state of round {counted} is needed, but the latest one here is that of round {kept[-1]}; "
+                f"restore the files, or delete {self._folder} to go on from the initial client state"
             )
         for number, kind in snapshots:
             if number > counted:
@@ -75,9 +85,12 @@ class StateStore:
         """
         path = self._path(round_number, _PENDING if pending else _COMMITTED)
         try:
-            return WeightsFile(bytearray(path.read_bytes())).tensors()
+            file = WeightsFile(bytearray(path.read_bytes()))
+            if _is_intact(file):
+                return {name: array for name, array in file.tensors().items() if name != _CHECKSUM}
         except WeightsFormatError:
-            raise WeightsFormatError(f"the client state of round {round_number} is damaged; restore the state directory") from None
+            pass
+        raise WeightsFormatError(f"the client state of round {round_number} is damaged; restore the state directory")
 
     def commit(self, round_number: int) -> None:
         """Mark a pending snapshot as counted, and delete those that are no longer needed."""
@@ -87,3 +100,18 @@ class StateStore:
 
     def _path(self, round_number: int, kind: str) -> Path:
         return self._folder / f"{round_number:06d}.{kind}"
+
+
+def _stored_checksum(file: WeightsFile) -> memoryview:
+    tensor = file.layout.tensor(_CHECKSUM)
+    start = file.layout.header_bytes + tensor.offset
+    return file.body[start : start + tensor.nbytes]
+
+
+def _is_intact(file: WeightsFile) -> bool:
+    """Return whether a snapshot matches its checksum, which is set to zero. Those of earlier versions have none."""
+    if _CHECKSUM not in file.layout.indices:
+        return True
+    stored = _stored_checksum(file)
+    checksum, stored[:] = bytes(stored), bytes(stored.nbytes)
+    return checksum == xxhash.xxh3_64_digest(file.body)

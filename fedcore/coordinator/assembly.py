@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.baselines.rounds import BaselineComparison
 from fedcore.engine.engine import Engine
+from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.engine.features.sample_limits import SampleLimits
@@ -83,7 +84,7 @@ def build_engine(
     if spec.simulation is not None:  # these apply the limits below to clients instead of workers
         features.append(SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator))
     else:
-        features.append(SampleLimits(state))
+        features += [SampleLimits(state), ClientStates(state)]
         if spec.aggregation.max_share is not None:
             features.append(ShareLimit(state, spec.aggregation.max_share))
         elif weights_by_samples(spec):

@@ -331,7 +331,7 @@ class Coordinator:
         event_log = EventLog(options.run_dir, options.events_fd)
         write_atomically(options.run_dir / JOB, dump_job(job))
         started = next((event for event in event_log.past(RunStarted) if isinstance(event, RunStarted)), None)
-        run_id = started.run_id if started is not None else secrets.token_hex(8)
+        run_id = (started and started.run_id) or (resumed and resumed.state.get("run_id")) or secrets.token_hex(8)
         event_log.on_round = self._trackers.log_round
         spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         self._trackers.on_run_start(RunInfo(job.name, run_id, event_log.resume, spec, options.run_dir.absolute()))
@@ -340,7 +340,11 @@ class Coordinator:
         sums = None if job.spec.masking is None else self.storage.held_sums()
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
-        recovery = recover(event_log, versions.damage, resumed, sums)
+        try:
+            recovery = recover(event_log, versions.damage, resumed, sums)
+        except StartupError:
+            event_log.close()
+            raise
         curator = open_curator(job, options.run_dir / LEDGER, run_id, 0 if resumed is None else resumed.version)
         active_seconds, lost_seconds = running_times(event_log.past())
         engine = build_engine(

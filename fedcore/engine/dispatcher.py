@@ -312,7 +312,7 @@ class Dispatcher:
         if report.rejection is None and (violation := self.protocol.verify(worker, report)):
             event = replace(event, rejection=Rejection.HEADER, detail=violation)
         for feature in self.features:
-            feature.on_report(report)
+            feature.on_report(worker, event.round, report)
         match answer := classify(event):
             case StepAnswer():
                 reply = self._submit_step(worker, answer, event)

@@ -62,7 +62,7 @@ class Feature:
         """Return the order that is sent to a worker."""
         return order
 
-    def on_report(self, report: UpdateReport) -> None:
+    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
         """Observe the answer to a task, whether or not it is accepted."""
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:

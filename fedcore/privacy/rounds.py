@@ -46,7 +46,7 @@ class PrivateRounds(Feature):
         """Skip the evaluation of the initial model, for which no budget is reserved."""
         current.evaluate_base &= current.number > 1
 
-    def on_report(self, report: UpdateReport) -> None:
+    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:  # noqa: ARG002 - the signature of the hook
         """Track the spent budget, which a rejected or stale update uses up too."""
         if report.epsilon is not None:
             self.epsilon = max(self.epsilon or 0.0, report.epsilon)

@@ -514,6 +514,15 @@ class CheckpointWritten(Event):
     """XXH3 checksum of the model file, 128 bits in hex."""
 
 
+class ClientStateLost(Event):
+    """A worker no longer has its client state, and goes on from the initial one."""
+
+    event: Literal["client_state_lost"] = "client_state_lost"
+    worker: str
+    round: int
+    """Round after which it had stored the state."""
+
+
 class FinishFailed(Event):
     """A worker could not finish with the final model: its task's ``finish`` failed, or took too long. The job still succeeds."""
 
@@ -582,6 +591,7 @@ LogEvent: TypeAlias = (
     | SiteEvaluated
     | BaselineMissing
     | CheckpointWritten
+    | ClientStateLost
     | FinishFailed
     | RunFinished
     | ModelDelivered

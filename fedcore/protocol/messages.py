@@ -424,6 +424,8 @@ class TaskOrder(Message):
     counted: int | None = None
     """For train, evaluate and finish: no update of this worker from a later round has counted, and its last one up to this round has.
     The worker commits or discards its client state accordingly. None: assume that all updates of earlier rounds have counted."""
+    has_state: bool | None = None
+    """True if the worker has stored a client state with its update of the round ``counted``; see `UpdateReport.has_state`."""
     max_samples: int | None = Field(None, ge=1)
     """For train: the maximum weight of one client's update in this round, if ``aggregation.maxShare`` sets one."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
@@ -502,6 +504,10 @@ class UpdateReport(Message):
     """The answer to `TaskOrder.baseline`."""
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
+    has_state: bool = False
+    """Whether the worker has stored a client state with this update, which it will need in later rounds."""
+    lost_state: bool = False
+    """Whether it lacked the state that the order refers to, and has used the initial one instead."""
     upload: str = ""
     declined: str = Field("", max_length=MAX_REASON_CHARS)
     rejection: Rejection | None = None

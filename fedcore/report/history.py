@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.protocol.events import (
     BaselineMissing,
+    ClientStateLost,
     ClockJumped,
     CoordinatorResumed,
     Event,
@@ -211,6 +212,8 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
             return "run_continued", f"the run was continued{f' after it had ended: {event.reason}' if event.reason else ''}"
         case RolledBack():
             return "rolled_back", f"the run went back to the model of round {event.version or 0}: {event.problem}"
+        case ClientStateLost():
+            return "client_state_lost", f"{event.worker} lost its client state of round {event.round}"
         case FileDamaged():
             return "file_damaged", event.problem
         case SpecChanged():

@@ -7,6 +7,7 @@ continued by the same job.
 from __future__ import annotations
 
 import csv
+import filecmp
 import json
 import os
 import re
@@ -240,14 +241,11 @@ def publish_newest_version(run_dir: Path) -> None:
     """Publish the latest global model as model.safetensors, in case the coordinator was killed before it could, unless it is damaged."""
     numbers = sorted((path.stem for path in (run_dir / VERSIONS).glob("*.json")), reverse=True)
     newest = next((run_dir / VERSIONS / f"{n}.safetensors" for n in numbers if (run_dir / VERSIONS / f"{n}.safetensors").is_file()), None)
-    if newest is not None and not ((run_dir / MODEL).exists() and _is_damaged_copy(newest, run_dir / MODEL)):
+    if newest is not None and not _is_damaged(newest):
         _publish(newest, run_dir / MODEL)
 
 
-def _is_damaged_copy(checkpoint: Path, model: Path) -> bool:
-    """Return whether a checkpoint is another file than the published model, and does not match its checksum."""
-    if checkpoint.samefile(model):
-        return False
+def _is_damaged(checkpoint: Path) -> bool:
     try:
         state, _ = load_checked(checkpoint.with_suffix(".json").read_bytes())
     except ValueError:
@@ -272,7 +270,23 @@ def _publish(checkpoint: Path, target: Path) -> None:
     if f'"{REQUEST}"'.encode() in header:
         write_atomically(target, model_file(WeightsFile(bytearray(checkpoint.read_bytes()))).body)
     else:
-        link_or_copy(checkpoint, target)  # a link is safe, because checkpoints are never modified in place
+        _copy(checkpoint, target)
+
+
+def _copy(source: Path, target: Path) -> None:
+    """Copy a file atomically, so that a change to one cannot damage the other. If the disk is full, link it instead."""
+    if target.exists() and filecmp.cmp(source, target, shallow=False):
+        return
+    part = target.with_name(f".{target.name}.part")
+    part.unlink(missing_ok=True)
+    try:
+        shutil.copyfile(source, part)
+        with part.open("rb") as file:
+            sync_file(file.fileno())
+    except OSError:
+        link_or_copy(source, target)
+    else:
+        part.replace(target)
 
 
 # -- CSV ------------------------------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.protocol.events import (
+    ClientStateLost,
     ClockJumped,
     Event,
     FileDamaged,
@@ -99,6 +100,7 @@ def summarize(
     imprecise: set[str] = set()
     transferred = _Transferred()
     skipped_seconds = 0.0
+    state_lost: dict[str, int] = {}
     delivered: set[str] = set()
     rollbacks: list[dict[str, Any]] = []
     damaged: dict[object, str] = {}
@@ -138,6 +140,8 @@ def summarize(
                         updates[name] = updates.get(name, 0) + clients
                 if event.outcome is not Outcome.ABORTED:
                     with_quorum[event.round] = event.accepted >= event.required
+                    if len(with_quorum) < event.round:  # the log lacks rounds, because files were lost or restored
+                        with_quorum = dict.fromkeys(range(1, event.round), True) | with_quorum
                     contributors = after_round(event)
                     if evaluated is not None and evaluated.final:  # the run was continued, and model selection has forgotten its end
                         del evaluations[evaluated.version]
@@ -155,6 +159,8 @@ def summarize(
             case ModelDelivered():
                 delivered.add(event.site)
                 unfinished = {name: why for name, why in unfinished.items() if name not in event.workers}
+            case ClientStateLost():
+                state_lost[event.worker] = event.round
             case FileDamaged():
                 damaged[event.version] = event.problem
             case RolledBack():
@@ -202,6 +208,7 @@ def summarize(
         **({"sites_undelivered": undelivered} if undelivered else {}),
         **({"tensors_imprecise": sorted(imprecise)} if imprecise else {}),
         **({"best_damaged": damaged[best]} if (best := evaluated and evaluated.best_version) in damaged else {}),
+        **({"workers_lost_state": state_lost} if state_lost else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         "worker_restarts": sum(a - 1 for a in attempts.values()) if worker_restarts is None else worker_restarts,
         "coordinator_restarts": (0 if until is None else until.resume) if coordinator_restarts is None else coordinator_restarts,
@@ -303,6 +310,9 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     if unfinished:
         listed = first_names([f"{name} ({why})" for name, why in unfinished.items()], 5)
         sentences.append(f"{listed} could not finish with the final model")
+    if lost := summary.get("workers_lost_state"):
+        listed = first_names([f"{name} (after round {number})" for name, number in lost.items()], 5)
+        sentences.append(f"{listed} lost the client state and went on from the initial one, so the result differs from an undisturbed run")
     if away := summary.get("sites_undelivered"):
         sentences.append(f"the final model has not reached {first_names(away, 5)} yet")
     if summary.get("main_metric") and "best" not in summary:

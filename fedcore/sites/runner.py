@@ -43,7 +43,7 @@ from fedcore.transport.http import HttpClient
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from fedcore.files.fingerprint import Fingerprint
@@ -800,10 +800,8 @@ def _job_id(hub: HubAddress, offer: Offer) -> str:
     return f"{offer.name}-{hashlib.sha256(f'{hub.key}/{offer.uid}'.encode()).hexdigest()[:16]}"
 
 
-def _read_lines(path: Path) -> list[dict[str, Any]]:
-    lines = []
+def _read_lines(path: Path) -> Iterator[dict[str, Any]]:
     with suppress(FileNotFoundError), path.open("rb") as file:
         for line in file:
             with suppress(ValueError):  # a full disk has cut it short, so nothing was sent on its basis
-                lines.append(json.loads(line))
-    return lines
+                yield dict(json.loads(line))

@@ -58,7 +58,8 @@ ENDS = {
     "UpdatesRejected": Explanation(
         "the updates of so many workers were rejected for the same reason that no round could reach the quorum, or one update claimed "
         "implausibly many samples",
-        "non_finite means that training diverged: lower the learning rate, or clip gradients; " + _AGAIN,
+        "for too many samples, correct the count or set workers.maxSamples; non_finite means that training diverged: lower the learning "
+        "rate, or clip gradients; " + _AGAIN,
     ),
     "CoordinatorFailed": Explanation(
         "the coordinator failed more often than coordinator.maxRestarts allows",

@@ -72,6 +72,7 @@ def check(scenario):
 
     check_participation(scenario, job, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
+    assert "workers_lost_state" not in record.summary
     assert record.summary.get("best", {}).get("round") == best
     assert_same_tensors(record.best or {}, {} if best is None else expected.models[best], "the best model")
     for number, event in closed.items():  # with client-level privacy, each upload counts as one sample

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.events import CheckpointWritten, FileDamaged, RolledBack, RunContinued, VersionEvaluated
 from fedcore.protocol.reasons import EndReason
+from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,7 +33,13 @@ class Recovery(NamedTuple):
 
 
 def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
-    """Return the state after a restart, given the event log, the damaged checkpoints, and the newest intact one."""
+    """Return the state after a restart, given the event log, the damaged checkpoints, and the newest intact one.
+
+    Raises
+    ------
+    StartupError
+        All checkpoints of a run that has trained are missing.
+    """
     version = None if resumed is None else resumed.version
     logged, rollbacks, evaluations, stopped_early = None, 0, [], False
     for event in log.past(CheckpointWritten, RunContinued, VersionEvaluated, RolledBack):
@@ -45,6 +53,10 @@ def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | No
             logged, rollbacks, stopped_early = event.version, rollbacks + 1, False
             evaluations = [one for one in evaluations if not _is_newer(one.version, event.version)]
     lost = [one.problem for one in damage if _is_newer(one.version, version)]
+    if version is None and logged:
+        raise StartupError(
+            f"the run has {count(logged, 'round')}, but no checkpoint. Restore versions/ from a backup, or use another directory"
+        )
     if not lost and logged is not None and _is_newer(logged, version):
         lost.append(f"the checkpoint of version {logged} is missing")
     held = None

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -255,7 +256,7 @@ def _parse_exit(terminated: Mapping[str, Any] | None, role: Role) -> ContainerEx
     text = str(terminated.get("message") or "")
     report = _parse_termination_message(text)
     # The end of a log is more informative than its start. A worker's log may contain data, and a template can still request it.
-    log = one_line(text)[-_MESSAGE_CHARS:] if role is Role.COORDINATOR else ""
+    log = re.sub(r"token=\S+", "token=...", one_line(text))[-_MESSAGE_CHARS:] if role is Role.COORDINATOR else ""
     return ContainerExit(
         code=int(terminated.get("exitCode", 0)),
         at=_parse_time(terminated.get("finishedAt")) or parse_time("1970-01-01T00:00:00Z"),

@@ -1,12 +1,14 @@
 """Whole jobs that are continued after their end, some of them from damaged files."""
 
 import json
+import shutil
 from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
 
 from fedcore.coordinator.aggregator import Aggregator
+from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage import event_log
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.report.run_directory import EVENTS, RunMismatchError, read_events, reopen_run
@@ -27,7 +29,6 @@ def run(folder, options, faults=None):
 def flip(path, position=-3):
     content = bytearray(path.read_bytes())
     content[position] ^= 1
-    path.unlink()  # the final model is a link to its checkpoint
     path.write_bytes(content)
 
 
@@ -111,7 +112,43 @@ def test_client_state_is_not_reset_silently_if_the_run_goes_back_too_far(tmp_pat
         flip(tmp_path / f"run/versions/{number:06d}.json")
     continued = run(tmp_path, {"rounds": 4})
     assert continued.events[-1].get("phase") != "Succeeded"
-    assert "the oldest client state is that of round 2" in json.dumps(continued.events)
+    assert "the client state of round 1 is needed" in json.dumps(continued.events)
+
+
+@pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
+@pytest.mark.parametrize("said", ["is damaged", "is needed"])
+def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, options, said):
+    run(tmp_path, options | {"rounds": 2})
+    (path,) = tmp_path.glob("state-1/*/.fedcore/state/000002.*")
+    flip(path, -12) if said == "is damaged" else path.unlink()
+    continued = run(tmp_path, options)
+    assert continued.events[-1].get("phase") != "Succeeded"
+    assert f"the client state of round 2 {said}" in json.dumps(continued.events)
+
+
+@pytest.mark.parametrize("options", [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}], ids=["plain", "sites"])
+def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
+    assert "workers_lost_state" not in run(tmp_path, options | {"rounds": 2}).summary
+    shutil.rmtree(tmp_path / "state-1")
+    summary = run(tmp_path, options | {"rounds": 4}).summary
+    assert (summary["phase"], summary["workers_lost_state"]) == ("Succeeded", {"worker-1": 2})
+
+
+def test_a_run_without_any_checkpoint_does_not_start_over(tmp_path):
+    run(tmp_path, {"rounds": 2})
+    shutil.rmtree(tmp_path / "run/versions")
+    with pytest.raises(StartupError, match="has 2 rounds, but no checkpoint"):
+        run(tmp_path, {})
+
+
+def test_the_final_model_can_be_overwritten_and_the_event_log_lost(tmp_path):
+    first = run(tmp_path / "parts", {"rounds": 2})
+    flip(tmp_path / "parts/run/model.safetensors")
+    (tmp_path / "parts/run" / EVENTS).unlink()
+    continued = run(tmp_path / "parts", {})
+    assert ("rollbacks" in continued.summary, continued.summary["rounds_completed"]) == (False, 3)
+    assert continued.summary["run_id"] == first.summary["run_id"]
+    assert_same_tensors(continued.model, run(tmp_path / "whole", {}).model, "the model")
 
 
 def test_torn_lines_in_the_event_log_are_passed_over(tmp_path):

@@ -132,6 +132,7 @@ def test_the_last_warning_counts():
         pytest.param('{"schema": 1, "reason": "\\u001b[1m", "message": "\\u202em\\n"}', "\\x1b[1m", "\\u202em", id="and in a report"),
         pytest.param("x" * 600 + "y", "", "x" * 511 + "y", id="end of a long log"),
         pytest.param('{"schema": 2, "reason": "left"}', "", '{"schema": 2, "reason": "left"}', id="unknown schema"),
+        pytest.param("live_page address=http://HOST:1/?token=abc\nx", "", "live_page address=http://HOST:1/?token=... x", id="token"),
         pytest.param("[1]", "", "[1]", id="other JSON"),
         pytest.param("[" * 4096, "", "[" * 512, id="deeply nested"),
         pytest.param("", "", "", id="empty"),

@@ -1,0 +1,46 @@
+"""Tell workers when they must have a client state, so that one which is lost or out of date cannot go unnoticed."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.engine.feature import Feature
+from fedcore.protocol.events import ClientStateLost
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.messages import TaskOrder, UpdateReport
+
+
+class ClientStates(Feature):
+    """Knows since which round each worker has stored a state with its updates."""
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        self._since: dict[int, int] = {}
+        self._reported: set[tuple[int, int]] = set()
+
+    def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
+        """Note the first update with a state, and record each loss once."""
+        if report.has_state and round_number > 0:
+            self._since.setdefault(worker.index, round_number)
+        lost = worker.index, self.state.counted.get(worker.index, 0)
+        if report.lost_state and lost not in self._reported:
+            self._reported.add(lost)
+            self.state.record(ClientStateLost(worker=worker.name, round=lost[1]))
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Say so if the worker's last update that has counted had a state."""
+        since, counted = self._since.get(worker.index), self.state.counted.get(worker.index, 0)
+        return order if since is None or counted < since or order.counted != counted else order.model_copy(update={"has_state": True})
+
+    def save(self) -> dict[str, Any]:
+        """Save those rounds."""
+        return {"state_since": {str(index): number for index, number in self._since.items()}} if self._since else {}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Read them."""
+        self._since = {int(index): number for index, number in saved.get("state_since", {}).items()}
