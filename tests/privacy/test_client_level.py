@@ -132,7 +132,7 @@ def test_no_noise_is_drawn_without_a_durable_charge(tmp_path, monkeypatch):
     curator = Curator(make_spec(), tmp_path / "ledger", "job", "run", 0)
     monkeypatch.setattr(module, "add_noise", None)
     (tmp_path / "ledger").write_text("damaged\n")
-    with pytest.raises(AccountingError, match="not a complete line"):
+    with pytest.raises(AccountingError, match="is damaged"):
         spend(curator, 1)
 
 
