@@ -21,7 +21,7 @@ from fedcore.local.runner import Plan, run_job
 from fedcore.report.run_directory import RunDirectoryError, open_run_directory
 from fedcore.report.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
-from fedcore.simulation.rejections import describe_rejections
+from fedcore.simulation.rejections import describe_rejections, describe_unbatched
 from fedcore.spec.loading import InvalidJobError
 from fedcore.supervision.fault_injection import problems
 from fedcore.supervision.signals import interruptible
@@ -85,8 +85,9 @@ def run(options: RunOptions, launcher: Launcher) -> int:
     else:
         print("\n".join(closing(summary, _next_commands(options, summary["phase"], summary["run_dir"]), page)))
     spec = plan.job.spec
-    if spec.client_privacy is not None and spec.simulation is not None and (rejections := describe_rejections(plan.directory.logs)):
-        print(f"warning: {rejections}", file=sys.stderr)
+    if spec.client_privacy is not None and spec.simulation is not None:
+        for warning in filter(None, (describe_rejections(plan.directory.logs), describe_unbatched(plan.directory.logs))):
+            print(f"warning: {warning}", file=sys.stderr)
     return int(summary["exit_code"])
 
 

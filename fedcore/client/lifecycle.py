@@ -147,6 +147,15 @@ class Client:
         """What the worker registers with."""
         return self._trainer.abilities
 
+    @property
+    def task(self) -> Task | None:
+        """The user's task; None for a relay."""
+        return self._trainer.task if isinstance(self._trainer, TaskRunner) else None
+
+    def prepare(self, order: TaskOrder) -> None:
+        """Give the task the state that it will have when it carries out this order."""
+        self._restore(order)
+
     def initialize(self, order: TaskOrder) -> Contribution:
         """Create the initial weights."""
         file, report = self._trainer.initialize(order)

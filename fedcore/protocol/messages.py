@@ -59,6 +59,8 @@ MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
 DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
 """Largest initial weights that a worker may upload by default: about 500 million float32 values."""
+MAX_UNBATCHED = 8
+"""Maximum number of reasons why simulated clients train in turn that a run reports."""
 MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining a task."""
 BUDGET_SPENT = "privacy_budget_spent"
@@ -251,6 +253,8 @@ class ClientSums(Message):
     """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation samples."""
     clip: float | None = Field(None, gt=0)
     """With client-level privacy: the worker sends the sum of the deltas instead, each clipped to this L2 norm (docs/protocol.md)."""
+    batched: bool | None = None
+    """True with ``spec.simulation.batched``."""
 
 
 _UNSIGNED = frozenset({"session", "index", "heartbeat_seconds", "inline_limit_bytes", "resumable_uploads", "planned_epochs"})
@@ -492,6 +496,8 @@ class UpdateReport(Message):
     """Simulated clients whose updates were rejected."""
     clients_spent: int = Field(0, ge=0, lt=2**31)
     """Simulated clients that declined the round because their privacy budget is spent."""
+    unbatched: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field((), max_length=MAX_UNBATCHED)
+    """With `ClientSums.batched`: the reasons why simulated clients have trained in turn."""
     eval_clients: int = Field(0, ge=0, lt=2**31)
     """Simulated clients behind ``metrics``."""
     metric_samples: dict[str, _Count] = Field(default_factory=dict, max_length=MAX_METRICS)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.protocol.events import (
     ClientStateLost,
+    ClientsUnbatched,
     ClockJumped,
     Event,
     FileDamaged,
@@ -27,7 +28,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Outcome, Phase, Result
 from fedcore.spec.main_metric import TEST_PREFIX
-from fedcore.text import count, first_names
+from fedcore.text import count, first_names, printable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -98,6 +99,7 @@ def summarize(
     unfinished: dict[str, str] = {}
     """Workers that could not finish, with the reason."""
     imprecise: set[str] = set()
+    unbatched: dict[str, None] = {}
     transferred = _Transferred()
     skipped_seconds = 0.0
     state_lost: dict[str, int] = {}
@@ -170,6 +172,8 @@ def summarize(
                 evaluations = {number: one for number, one in evaluations.items() if number <= kept}
                 opened, evaluated = None, evaluations[max(evaluations)] if evaluations else None
                 reached = [one for one in reached if one.version <= kept]
+            case ClientsUnbatched():
+                unbatched[event.reason] = None
             case PrecisionLost():
                 imprecise.update(event.tensors)
             case RunFinished():
@@ -207,6 +211,7 @@ def summarize(
         "workers_unfinished": unfinished,
         **({"sites_undelivered": undelivered} if undelivered else {}),
         **({"tensors_imprecise": sorted(imprecise)} if imprecise else {}),
+        **({"clients_unbatched": list(unbatched)} if unbatched else {}),
         **({"best_damaged": damaged[best]} if (best := evaluated and evaluated.best_version) in damaged else {}),
         **({"workers_lost_state": state_lost} if state_lost else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
@@ -339,6 +344,7 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     ]
     if problem := summary.get("best_damaged"):
         sentences.append(f"best.safetensors is missing, because {problem}")
+    sentences += [f"simulated clients trained in turn, not in batches: {printable(why)}" for why in summary.get("clients_unbatched", ())]
     if imprecise := summary.get("tensors_imprecise"):
         advice = "raise transport.exactBytes, or use transport.upload: fixed64"
         sentences.append(f"secure aggregation lost precision in {first_names(imprecise, 5)}; {advice}")

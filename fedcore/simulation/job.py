@@ -24,13 +24,13 @@ def simulate(draft: Draft, processes: int) -> None:
     assert isinstance(spec, dict)
     moved = {"clients": ("workers", "replicas"), "clientsPerRound": ("quorum", "workersPerRound")}
     evaluators = given if isinstance(given := workers.get("evaluators", 0), int) else 0  # they remain separate processes
-    if "simulation" not in spec:
-        spec["simulation"] = {name: spec[part][field] for name, (part, field) in moved.items() if field in spec.get(part, {})}
+    if isinstance(own := spec.get("simulation", {}), dict) and own.keys() <= {"batched"}:
+        spec["simulation"] = own | {name: spec[part][field] for name, (part, field) in moved.items() if field in spec.get(part, {})}
         if evaluators and isinstance(workers["replicas"], int):
             spec["simulation"]["clients"] -= evaluators
         draft.locations |= {("spec", "simulation", name): draft.location(("spec", *path)) for name, path in moved.items()}
     simulation = spec["simulation"]
-    limits = [value for value in simulation.values() if isinstance(value, int) and value > 0] if isinstance(simulation, dict) else []
+    limits = [value for value in map(simulation.get, moved) if isinstance(value, int) and value > 0] if isinstance(simulation, dict) else []
     spec["workers"] = {**workers, "replicas": min([processes, *limits]) + evaluators, "sites": []}
     spec["quorum"] = {"percent": 100, "roundTimeoutSeconds": _WEEK}
     spec["workload"] = {**workload, "policy": "fixed"}

@@ -1,4 +1,4 @@
-"""Find rejected simulated clients in the workers' logs. With client-level privacy, no event or report may mention them."""
+"""Find simulated clients that were rejected or trained in turn in the workers' logs. With client-level privacy, no event mentions them."""
 
 from __future__ import annotations
 
@@ -12,18 +12,31 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _REJECTION = re.compile(r'(\d\d:\d\d:\d\d |\{"time": "[^"]*", "event": ")(update_rejected|client_refused)\b')
+_UNBATCHED = re.compile(r'(\d\d:\d\d:\d\d |\{"time": "[^"]*", "event": ")clients_unbatched\b')
 
 
 def describe_rejections(logs: Path) -> str:
     """Return a warning about the rejections in a local run's folder of logs, or an empty string if there are none."""
-    total, example = 0, ""
-    for path in sorted(logs.glob("worker-*.log")):
-        with suppress(OSError), path.open(encoding="utf-8", errors="replace") as lines:
-            for line in filter(_REJECTION.match, lines):
-                total, example = total + 1, example or f"{path}: {line.strip()}"
+    total, example = _find(logs, _REJECTION)
     if not total:
         return ""
     return (
         f"the workers logged {count(total, 'rejection')} of simulated clients. Each counts as a delta of zero, so the model may be mostly "
         f"noise. For example, in {printable(example)}"
     )
+
+
+def describe_unbatched(logs: Path) -> str:
+    """Return a warning if clients of a batched run have trained in turn, otherwise an empty string."""
+    total, example = _find(logs, _UNBATCHED)
+    return f"simulated clients trained in turn, not in batches. For example, in {printable(example)}" if total else ""
+
+
+def _find(logs: Path, record: re.Pattern[str]) -> tuple[int, str]:
+    """Return the number of matching lines, and the first one with its file."""
+    total, example = 0, ""
+    for path in sorted(logs.glob("worker-*.log")):
+        with suppress(OSError), path.open(encoding="utf-8", errors="replace") as lines:
+            for line in filter(record.match, lines):
+                total, example = total + 1, example or f"{path}: {line.strip()}"
+    return total, example

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest, rounded
 from fedcore.privacy.rounds import out_of_budget
-from fedcore.protocol.events import RoundProgressed
-from fedcore.protocol.messages import MAX_SAMPLES, ClientSums, TaskKind
+from fedcore.protocol.events import ClientsUnbatched, RoundProgressed
+from fedcore.protocol.messages import MAX_SAMPLES, MAX_UNBATCHED, ClientSums, TaskKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
 from fedcore.spec.indexes import format_indexes
@@ -45,6 +45,9 @@ class SimulatedRounds(Feature):
         self._cap: int | None = None
         self._counts: Counter[str] = Counter()
         self._progress_at = 0.0
+        self._round = 0
+        self._unbatched: list[str] = []
+        """The reasons for training in turn that were recorded."""
 
     def refusal(self, hello: Hello) -> str:
         """Refuse a process that omits the samples of its clients if they are needed."""
@@ -67,6 +70,7 @@ class SimulatedRounds(Feature):
             census=self._max_share is not None,
             max_samples=spec.workers.max_samples,
             clip=None if spec.client_privacy is None else spec.client_privacy.clip,
+            batched=(spec.simulation is not None and spec.simulation.batched) or None,
         )
         return welcome.model_copy(update={"client_sums": sums})
 
@@ -74,7 +78,7 @@ class SimulatedRounds(Feature):
         """Sample the clients, and compute the weight cap from those that could register as workers."""
         spec = self.state.spec
         self._sampled = sample_clients(spec, current.number) if self.state.needed is None else range(spec.clients)
-        self._counts, self._progress_at = Counter(), current.opened_at
+        self._counts, self._progress_at, self._round = Counter(), current.opened_at, current.number
         if self._max_share is not None:
             limit = spec.workers.max_samples or MAX_SAMPLES
             samples = (self._samples[client] for client in self._sampled)
@@ -98,7 +102,11 @@ class SimulatedRounds(Feature):
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
     def on_accept(self, report: UpdateReport, weight: int) -> int:
-        """Count the clients behind an update."""
+        """Count the clients behind an update, and record each new reason why some have trained in turn."""
+        for reason in report.unbatched:
+            if reason not in self._unbatched and len(self._unbatched) < MAX_UNBATCHED:
+                self._unbatched.append(reason)
+                self.state.record(ClientsUnbatched(round=self._round, reason=reason))
         self._counts.update(report.model_dump(include={"clients", "clients_empty", "clients_rejected", "clients_spent"}))
         return weight
 
@@ -128,12 +136,15 @@ class SimulatedRounds(Feature):
     def save(self) -> dict[str, Any]:
         """Save the number of processes, and the samples of the clients if the weight cap needs them."""
         samples = "" if self._max_share is None else ",".join(map(str, self._samples))
-        return {"replicas": self.state.spec.workers.trainers, "client_samples": samples}
+        return {"replicas": self.state.spec.workers.trainers, "client_samples": samples} | (
+            {"unbatched": [*self._unbatched]} if self._unbatched else {}
+        )
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Read the samples. With another number of processes, an index stands for other clients, so forget which updates counted."""
         if saved.get("replicas") != self.state.spec.workers.trainers:
             self.state.counted = {}
+        self._unbatched = list(saved.get("unbatched", ()))
         if saved.get("client_samples"):
             self._samples = [int(own) for own in saved["client_samples"].split(",")]
 
@@ -164,8 +175,8 @@ class SecretlySampledRounds(SimulatedRounds):
         return order.model_copy(update={"clients": format_indexes(own), "evaluators": order.clients})
 
     def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Drop the training time, which is the sum over the sampled clients."""
-        return report.model_copy(update={"seconds": 0.0})
+        """Drop the training time, which is the sum over the sampled clients, and why some of them trained in turn."""
+        return report.model_copy(update={"seconds": 0.0, "unbatched": ()})
 
     def on_progress(self, current: Round, now: float) -> None:
         """Record nothing, because the fraction of clients that are done reveals their number."""

@@ -30,6 +30,7 @@ from fedcore.process.log import log_event
 from fedcore.protocol.messages import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
 from fedcore.protocol.strategy import DECLINED
+from fedcore.simulation.batching import Batching
 from fedcore.tasks.task import temporary_state_dir
 from fedcore.tensors.errors import WeightsFormatError
 from fedcore.tensors.model_file import BaseVersion, UpdateFile, memory_reader
@@ -92,6 +93,7 @@ class SimulatedClients:
         self._refused: set[int] = set()
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
+        self._batching = Batching(welcome.seed) if sums.batched else None
         self._process = psutil.Process()
         self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
         self._collect_at = self._max_bytes + _GARBAGE_BYTES
@@ -127,33 +129,39 @@ class SimulatedClients:
         group_size = min(max(_GROUP_BYTES // file.body.nbytes, 1), _GROUP_CLIENTS)
 
         def add_group() -> None:
+            files = [one.file for one in group]
             while group:
-                index, own, contribution, max_samples = group.pop(0)
-                if (problem := partial.add(index, contribution, max_samples)) is None:
+                index, _, contribution, max_samples = group.pop(0)
+                if (problem := partial.accept(index, contribution, max_samples)) is None:
                     reports.append(contribution.report)
                 else:
                     log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
                     problems[index] = problem
                     StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
                 del contribution  # its view would keep the buffer from being reused
-                buffers.append(own.take_buffer())
+            partial.add_accepted()
+            buffers.extend(own.take_buffer() for own in files)
 
-        for done, index in enumerate(sampled, 1):
-            if (client := self._client(index)) is not None:
-                own = partial.file.copy(buffers.pop() if buffers else None)
-                own_order = order.model_copy(update={"seed": task_seed(self._welcome.seed, index, order.round)})
-                with _naming(index):
-                    contribution = client.train(own_order, own, Activity(order.round, superseded=activity.superseded), request)
-                if contribution is None:
-                    return None
-                if contribution.report.declined == BUDGET_SPENT:
-                    spent += 1
-                else:
-                    bound = (self._sums.max_samples or MAX_SAMPLES) if client.abilities.samples_unknown else client.abilities.samples
-                    group.append(_Trained(index, own, contribution, bound))
-                if contribution.report.epsilon is not None:  # an update that is rejected has spent its budget too
-                    epsilons.append(contribution.report.epsilon)
-                del client, contribution  # the next client may need their memory
+        clients = self._each(sampled)
+        if self._batching is not None:
+            clients = self._batching.train_ahead(clients, order, file, activity, request)
+        done = 0
+        for index, client in clients:
+            own = partial.file.copy(buffers.pop() if buffers else None)
+            own_order = order.model_copy(update={"seed": task_seed(self._welcome.seed, index, order.round)})
+            with _naming(index):
+                contribution = client.train(own_order, own, Activity(order.round, superseded=activity.superseded), request)
+            if contribution is None:
+                return None
+            if contribution.report.declined == BUDGET_SPENT:
+                spent += 1
+            else:
+                bound = (self._sums.max_samples or MAX_SAMPLES) if client.abilities.samples_unknown else client.abilities.samples
+                group.append(_Trained(index, own, contribution, bound))
+            if contribution.report.epsilon is not None:  # an update that is rejected has spent its budget too
+                epsilons.append(contribution.report.epsilon)
+            del client, contribution  # the next client may need their memory
+            done += 1  # noqa: SIM113 - enumerate would keep the client alive
             activity.done = done / len(sampled)
             if len(group) == group_size:
                 add_group()
@@ -164,7 +172,7 @@ class SimulatedClients:
         empty = len(self._empty.intersection(sampled))
         counts = {"clients_empty": empty, "clients_spent": spent, "clients_rejected": len(sampled) - empty - spent - len(reports)}
         report = _combine(order, reports).model_copy(update={**counts, **metrics, "epsilon": max(epsilons, default=None)})
-        return Contribution(report, partial.encode())
+        return Contribution(report if self._batching is None else self._batching.complete(report), partial.encode())
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
@@ -202,7 +210,9 @@ class SimulatedClients:
 
     def _each(self, indexes: Iterable[int]) -> Iterator[tuple[int, Client]]:
         """Yield those of these clients that have training samples."""
-        return ((index, client) for index in indexes if (client := self._client(index)) is not None)
+        for index in indexes:
+            if self._client(index) is not None:
+                yield index, self._clients[index]  # without a reference that would keep it alive while the next one is created
 
     def _client(self, index: int) -> Client | None:
         """Return a client, whose task is created unless it was kept; None if it has no training samples, or more than allowed."""
@@ -218,6 +228,8 @@ class SimulatedClients:
                 except EmptyClientError:
                     self._empty.add(index)
                     return None
+                if self._batching is not None:
+                    self._batching.check(client)
                 if self._sums.census and client.abilities.samples_unknown:
                     raise WorkerExitError(ExitStatus(ExitReason.INVALID, SAMPLES_NEEDED))
                 claimed = max(client.abilities.samples, client.abilities.eval_samples)
@@ -247,6 +259,7 @@ class _PartialSum:
 
     def __init__(self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, cap: int | None, workspace: Workspace) -> None:
         self._pipeline, self._sums, self._cap = pipeline, sums, cap
+        self._accepted: list[UpdateFile] = []
         # Adding a small model as one tensor is several times faster, but codecs, transforms and clipped sums see the tensors.
         file, self._blocks = (base, {}) if pipeline.needs_base or pipeline.transforms or sums.clip else base.joined()
         self.file = file
@@ -259,8 +272,8 @@ class _PartialSum:
         # With this limit, one client's update could cause another's to be rejected. A clipped sum does not need it.
         self._budget = MemoryBudget(checked, like_base=not sums.total) if sums.clip is None else None
 
-    def add(self, index: int, contribution: Contribution, registered: int) -> str | None:
-        """Add a client's update, or return why the coordinator would reject it."""
+    def accept(self, index: int, contribution: Contribution, registered: int) -> str | None:
+        """Keep a client's update for `add_accepted`, or return why the coordinator would reject it."""
         body, samples, codec = contribution.body, contribution.report.samples, self._pipeline.codec
         if body is None:
             return contribution.report.detail or contribution.report.declined
@@ -283,8 +296,14 @@ class _PartialSum:
                 checked = check_file(memory_reader(body), len(body), any_values=True)
                 assert isinstance(checked, Checked)
             samples = update.samples
-        self._mean.add(UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body))
+        self._accepted.append(UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body))
         return None
+
+    def add_accepted(self) -> None:
+        """Add the accepted updates, in one pass over the sums."""
+        if self._accepted:
+            self._mean.add(*self._accepted)
+            self._accepted.clear()
 
     def encode(self) -> memoryview:
         """Return the body of the upload."""

@@ -160,7 +160,7 @@ def _lock(path: Path) -> int:
 
 
 def _fields(job: FederatedJob) -> dict[str, Any]:
-    """Return the job's name and spec, without the number of processes of a simulation, which does not affect its result."""
+    """Return the job's name and spec, without the number of processes of a simulation, which affects at most the rounding of batches."""
     spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
     if job.spec.simulation is not None:
         del spec["workers"]["replicas"]

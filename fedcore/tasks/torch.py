@@ -17,7 +17,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -49,6 +49,46 @@ a `torch.utils.data.Dataset`, a Hugging Face dataset or a list.
 Share: TypeAlias = "str | Sequence[str] | Callable[[str, Tensor], bool]"
 _PERSONAL, _PERSONAL_FILE = "personal/", "personal.pt"
 _OPTIMIZER = "optimizer/"
+
+
+class Recipe(NamedTuple):
+    """How a `TorchTask` trains in this round, so that `fedcore.tasks.batched` can do it for many at once. Most fields are its arguments."""
+
+    module_factory: Callable[[], nn.Module]
+    module: Callable[[], nn.Module]
+    """Returns the task's own module."""
+    unused_module: Callable[[], nn.Module]
+    """Returns a module in training mode that has never computed anything, and so has cached nothing."""
+    optimizer_factory: Callable[[Iterable[Any]], torch.optim.Optimizer]
+    forward: Callable[[nn.Module, Any], tuple[Any, Any]]
+    loss: Callable[[Any, Any], Tensor]
+    schedule: Callable[[float], float] | None
+    batch_size: int
+    clip_norm: float | None
+    proximal_mu: float
+    device: torch.device
+    shared: tuple[str, ...] | None
+    """Names of the tensors that are sent; None if all are."""
+    personal: Weights
+    samples: int
+    data_bytes: int | None
+    """Size of the training data if it consists of tensors, from which batches are taken without the user's code."""
+    load: Callable[[Iterable[Any], int], Iterator[tuple[int, Any]]]
+    """Given the indices of batches and a seed, yields the number of samples of each, and the batch."""
+    unbatchable: str
+    """An argument that only training in turn supports, if the task has one."""
+
+    def objective(self, module: nn.Module, batch: Any) -> Tensor:
+        """Return the loss of a batch as a float scalar, of shape ()."""
+        return self.loss(*self.forward(module, batch))
+
+
+class TrainedAhead(NamedTuple):
+    """The result of a `Recipe`: the shared tensors that may have changed, the personal ones, and the mean loss."""
+
+    weights: Weights
+    personal: Weights
+    loss: float
 
 
 class TorchTask:
@@ -169,7 +209,10 @@ class TorchTask:
         self._private = private
         self._patients, self._eval_patients = patients, eval_patients
         self._module: nn.Module | None = None
+        self._module_is_used = False
         self._roles: dict[str, str] = {}
+        self.trained_ahead: TrainedAhead | None = None
+        """Set by a batched simulation while it calls `train`, which then only has to hand over this result."""
 
     def samples(self) -> int:
         """Return the number of this worker's training samples."""
@@ -205,7 +248,7 @@ class TorchTask:
 
     def initial_weights(self, seed: int) -> Weights:
         """Return the shared weights of a module initialized with ``seed``, with the shapes and dtypes of its ``state_dict``."""
-        _seed_generators(seed, self._device)
+        seed_generators(seed, self._device)
         module = self._new_module()
         tensors, shared = _tensors(module), self._shared(module)
         self._roles = _roles({name: tensors[name] for name in shared})
@@ -227,11 +270,40 @@ class TorchTask:
         """
         if not self._in_worker:  # a worker does not use the given arrays again, and may not have the memory for a second model
             weights = {name: array.copy() for name, array in weights.items()}
+        if (ahead := self.trained_ahead) is not None:
+            for name, values in ahead.weights.items():
+                np.copyto(weights[name], values, casting="unsafe")
+            self._state.update({_PERSONAL + name: value for name, value in ahead.personal.items()})
+            return Trained(weights, self.samples(), ahead.loss)
         with self._loaded(weights) as module:
             trained = (self._train_privately if self._private else self._train)(_for_training(module), weights, work)
             if self._context is not None and self._initial_personal:
                 self._context.state.update({_PERSONAL + name: value for name, value in from_state(module, self._initial_personal).items()})
             return trained
+
+    def recipe(self) -> Recipe:
+        """Describe what `train` would do now."""
+        data = self._train_data.get()
+        options = {"private": self._private, "keep_optimizer_state": self._keeps_optimizer, "loader_workers": self._loader_workers}
+        return Recipe(
+            module_factory=self._make_module,
+            module=self._own_module,
+            unused_module=self._unused_module,
+            optimizer_factory=self._make_optimizer,
+            forward=self._forward,
+            loss=self._loss,
+            schedule=self._schedule,
+            batch_size=self._batch_size,
+            clip_norm=self._clip_norm,
+            proximal_mu=self._mu,
+            device=self._device,
+            shared=None if self._share == "all" else tuple(self._shared(self._own_module())),
+            personal=self._personal(),
+            samples=len(data),
+            data_bytes=data.nbytes if isinstance(data, _Columns) and self._collate is None else None,
+            load=partial(self._batches, data),
+            unbatchable=next((f"{name}={value}" for name, value in options.items() if value), ""),
+        )
 
     def _train_privately(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         if work.private is None:
@@ -241,7 +313,7 @@ class TorchTask:
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # After creating the module, which uses random numbers, but only the first time.
-        _seed_generators(work.seed, self._device)
+        seed_generators(work.seed, self._device)
         masters = MasterWeights(module, weights)
         trainable = {name: masters.of(parameter) for name, parameter in module.named_parameters() if parameter.requires_grad}
         base = {name: parameter.detach().clone() for name, parameter in trainable.items() if self._mu and name in weights}
@@ -314,7 +386,7 @@ class TorchTask:
         samples = self.eval_samples()
         if self._eval_data is None or not samples:
             return Evaluated(0)
-        _seed_generators(0, self._device)
+        seed_generators(0, self._device)
         batches = np.split(np.arange(samples), range(self._eval_batch_size, samples, self._eval_batch_size))
         with self._loaded(weights) as module, torch.no_grad():
             module.eval()
@@ -350,7 +422,7 @@ class TorchTask:
     def _own_module(self) -> nn.Module:
         """Return this worker's module, which is created when it is first needed."""
         if self._module is None:
-            _seed_generators(self._seed, self._device)
+            seed_generators(self._seed, self._device)
             module = self._module = self._new_module().to(self._device)
             if self._context is not None and self._share != "all":
                 if (exported := self._context.state_dir / _PERSONAL_FILE).exists():  # of an earlier job
@@ -362,6 +434,12 @@ class TorchTask:
                 if personal and self._context.evaluate_only and not exported.exists():
                     log_event("personal_untrained", at="warning", tensors=_some(personal), missing=str(exported))
         return self._module
+
+    def _unused_module(self) -> nn.Module:
+        if not self._module_is_used:
+            return _for_training(self._own_module())
+        seed_generators(self._seed, self._device)
+        return _for_training(self._new_module().to(self._device))
 
     def _new_module(self) -> nn.Module:
         """Create a module whose memory is returned to the system when it is freed."""
@@ -379,7 +457,7 @@ class TorchTask:
 
         On a CPU, the parameters share memory with the given arrays inside the block, so a large model is never held twice.
         """
-        module = self._own_module()
+        module, self._module_is_used = self._own_module(), True
         tensors = _tensors(module)
         if self._share != "all":
             shared = self._shared(module)
@@ -472,6 +550,10 @@ class _Columns:
             return None
         joined = {name: torch.cat(tensors) for name, tensors in columns.items()}
         return cls(joined if parts[0]._named else list(joined.values()))  # noqa: SLF001 - as above
+
+    @property
+    def nbytes(self) -> int:
+        return sum(column.numel() * column.element_size() for column in self._columns.values())
 
     def __len__(self) -> int:
         return len(next(iter(self._columns.values())))
@@ -743,7 +825,7 @@ def _default_device(index: int) -> str:
     return f"cuda:{index % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
 
 
-def _seed_generators(seed: int, device: torch.device) -> None:
+def seed_generators(seed: int, device: torch.device) -> None:
     """Seed the generators of PyTorch, numpy and Python, which modules and data transforms use."""
     # Without a GPU, `torch.manual_seed` takes as long as a small batch: it keeps the traceback of each call, in case one appears.
     (torch.default_generator if device.type == "cpu" else torch).manual_seed(seed)

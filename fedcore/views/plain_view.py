@@ -19,7 +19,7 @@ _IMPORTANT = frozenset(
         *("run_started", "coordinator_resumed", "coordinator_exited", "coordinator_gave_up", "worker_exited", "worker_gave_up"),
         *("worker_lost", "quorum_lost", "quorum_regained", "round_deadline_missed", "round_closed", "run_finished", "run_interrupted"),
         *("round_progressed", "finish_failed", "spec_changed", "job_status", "job_event", "workers_waiting"),
-        *("fault", "fault_unfired", "precision_lost", "sum_blocked", "site_reported"),
+        *("fault", "fault_unfired", "precision_lost", "sum_blocked", "site_reported", "clients_unbatched"),
     }
 )
 _SHOWN = {

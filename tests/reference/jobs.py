@@ -87,6 +87,7 @@ NOT_DRAWN = {
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,
     "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
+    "simulation.batched": "it needs a TorchTask; tests/simulation/test_batched.py compares it with training in turn",
     "privacy.delta": "it changes only the noise, which is secret",
     **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",

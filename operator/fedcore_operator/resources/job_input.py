@@ -24,7 +24,7 @@ _OPERATOR_FIELDS: dict[str, Any] = {
     "resume_count": True,
 }
 """Useless to the coordinator, and some are large."""
-_ADDED_FIELDS = (("evaluation", "baselines"), ("workers", "evaluators"), ("workers", "code"))
+_ADDED_FIELDS = (("evaluation", "baselines"), ("workers", "evaluators"), ("workers", "code"), ("simulation", "batched"))
 """Left out while they have their defaults: a job keeps its coordinator's image over an upgrade, and that refuses unknown fields."""
 
 _SHOWN_EXITS = 50
@@ -53,7 +53,7 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
     }
     for part, field in _ADDED_FIELDS:
         model = getattr(job.spec, part)
-        if getattr(model, field) == type(model).model_fields[field].default:
+        if model is not None and getattr(model, field) == type(model).model_fields[field].default:
             del data["spec"][part][field]
     if (weights := shipped_weights(job)) is not None:
         data["spec"]["task"]["initialWeights"] = weights

@@ -1,0 +1,90 @@
+"""Train simulated clients in batches (``simulation.batched``).
+
+Only the arithmetic of their training is done ahead, by `fedcore.tasks.batched`. Each client then goes through its usual life cycle, in
+which its task hands over the result.
+"""
+
+from __future__ import annotations
+
+import sys
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any
+
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.process.log import log_event, log_failure
+from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_UNBATCHED
+from fedcore.protocol.seeds import task_seed
+from fedcore.tasks.task import Work
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from fedcore.client.activity import Activity
+    from fedcore.client.lifecycle import Client
+    from fedcore.protocol.messages import TaskOrder, UpdateReport
+    from fedcore.tasks.batched.trainer import BatchTrainer
+    from fedcore.tensors.request import RequestFile
+    from fedcore.tensors.weights_file import WeightsFile
+
+
+class Batching:
+    """The batched training of one process, in a job with this ``seed``."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._trainer: BatchTrainer | None = None
+        self._reasons: list[str] = []
+        """Why clients have trained in turn so far."""
+
+    def check(self, client: Client) -> None:
+        """Raise `WorkerExitError` unless a new client's task is a `TorchTask`."""
+        module = sys.modules.get("fedcore.tasks.torch")  # other tasks may not have PyTorch
+        if module is None or not isinstance(client.task, module.TorchTask):
+            message = f"simulation.batched needs a TorchTask, not {type(client.task).__name__}; remove simulation.batched"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        if self._trainer is None:
+            if not hasattr(module.Tensor, "nbytes"):
+                raise WorkerExitError(ExitStatus(ExitReason.INVALID, "simulation.batched needs PyTorch 2.1 or later"))
+            from fedcore.tasks.batched.trainer import BatchTrainer
+
+            self._trainer = BatchTrainer(self._fall_back)
+
+    def train_ahead(
+        self, clients: Iterator[tuple[int, Client]], order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None
+    ) -> Iterator[tuple[int, Client]]:
+        """Yield the same clients, with their indexes, as each becomes ready for `Client.train`, which takes the other arguments."""
+        weights, extra = (file.tensors(), {}) if request is None else request.arguments()
+        if request is not None and (extra or request.call.method != "train"):
+            self._fall_back("the strategy sends extra arrays, or calls another method than train()", None)
+            yield from clients
+            return
+        epochs, first = 1.0 if order.work is None else order.work.epochs, list(islice(clients, 1))
+        if self._trainer is None:  # no client has data
+            return
+
+        def prepared() -> Iterator[tuple[tuple[int, Client], Any, Work]]:
+            for index, client in chain(first, clients):
+                client.prepare(order)
+                work = Work(epochs, task_seed(self._seed, index, order.round), order.round, activity.superseded.is_set)
+                yield (index, client), client.task, work
+
+        try:
+            yield from self._trainer.train(prepared(), weights)
+        except MemoryError as error:
+            log_failure("task_failed", error, doing="training a batch")
+            message = "there is too little memory to train a batch of clients; free some, or remove simulation.batched"
+            raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message, detail=str(error))) from error
+
+    def complete(self, report: UpdateReport) -> UpdateReport:
+        """Add the time of this round's batches to the report, and the reasons why clients have trained in turn."""
+        seconds = 0.0
+        if self._trainer is not None:
+            seconds, self._trainer.seconds = self._trainer.seconds, 0.0
+        return report.model_copy(update={"seconds": report.seconds + seconds, "unbatched": tuple(self._reasons)})
+
+    def _fall_back(self, reason: str, error: Exception | None) -> None:
+        reason = reason[:MAX_REASON_CHARS]
+        if reason not in self._reasons and len(self._reasons) < MAX_UNBATCHED:
+            self._reasons.append(reason)
+            log_event("clients_unbatched", at="warning", reason=reason, **({} if error is None else {"error": str(error)}))

@@ -1,0 +1,221 @@
+"""Decide which clients train together, and train them ahead of their turn.
+
+The batches depend only on the clients and on their order, never on free memory or on earlier rounds. So a rerun gives the same bytes.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
+
+import torch
+
+from fedcore.tasks.batched.errors import NotBatchableError
+from fedcore.tasks.batched.network import Network
+from fedcore.tasks.batched.optimizers import read_rules
+from fedcore.tasks.batched.signature import has_hooks, isolated_copy, module_signature, signature
+from fedcore.tasks.batched.training import BatchTraining, Member
+from fedcore.tasks.torch import TorchTask
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable, Iterator
+
+    from fedcore.tasks.batched.network import Trace
+    from fedcore.tasks.batched.optimizers import Rule
+    from fedcore.tasks.task import Weights, Work
+    from fedcore.tasks.torch import Recipe, TrainedAhead
+
+_T = TypeVar("_T")
+
+_CPU_BYTES, _GPU_BYTES = 64 * 2**20, 2 * 2**30
+"""Memory for the tensors, gradients, optimizer state and activations of a batch. On a CPU, larger batches are no faster."""
+_WAITING_CLIENTS, _WAITING_BYTES = 256, 512 * 2**20
+"""Maximum number of clients that wait for their batch, and the size of their modules and data."""
+_KEPT = 8
+"""Number of modules that are kept for later clients."""
+_TRAINING_METHODS = frozenset(name for name in vars(TorchTask) if not name.startswith("__"))
+
+
+class _Kind(NamedTuple):
+    """What the clients of a batch have in common. The names appear in messages."""
+
+    modules: Network
+    losses: Hashable
+    optimizers: tuple[tuple[str, Rule], ...]
+    settings: Hashable
+
+
+class _Waiting(NamedTuple):
+    client: Any
+    task: TorchTask
+    member: Member
+
+
+class BatchTrainer:
+    """Trains the tasks of simulated clients in batches.
+
+    Parameters
+    ----------
+    fall_back : callable (reason, error or None)
+        Called whenever clients have to train in turn. The reason contains no data, but the text of the error may.
+
+    Attributes
+    ----------
+    seconds : float
+        Time spent on training batches so far.
+    """
+
+    def __init__(self, fall_back: Callable[[str, Exception | None], None]) -> None:
+        self.seconds = 0.0
+        self._fall_back = fall_back
+        self._by_task: WeakKeyDictionary[TorchTask, tuple[Network, bool]] = WeakKeyDictionary()
+        """Each task's network, and whether its own module was needed to find it."""
+        self._by_factory: OrderedDict[Hashable, Network] = OrderedDict()
+        self._networks: OrderedDict[Hashable, Network] = OrderedDict()
+        self._traces: OrderedDict[Hashable, dict[Hashable, Trace]] = OrderedDict()
+
+    def train(self, clients: Iterable[tuple[_T, TorchTask, Work]], weights: Weights) -> Iterator[_T]:
+        """Yield each client when it is time to call its task's ``train``, which returns at once if it was trained in a batch.
+
+        ``weights`` is the global model, with the names, shapes and dtypes that `TorchTask.train` takes.
+
+        Raises
+        ------
+        MemoryError
+            A batch does not fit. Training it in turn instead would make the result depend on free memory.
+        """
+        waiting: dict[_Kind, list[_Waiting]] = {}
+        rules: dict[Hashable, tuple[tuple[str, Rule], ...]] = {}
+        count = size = 0
+        for client, task, work in clients:
+            try:
+                recipe = _recipe(task)
+                kind = self._kind(task, recipe, rules)
+            except Exception as error:  # noqa: BLE001 - if the task is at fault, it raises the error again in its turn
+                self._explain(error)
+                yield client
+                continue
+            waiting.setdefault(kind, []).append(_Waiting(client, task, Member(recipe, work)))
+            count, size = count + 1, size + (recipe.data_bytes or 0) + kind.modules.nbytes
+            if count == _WAITING_CLIENTS or size >= _WAITING_BYTES:
+                if count == 1:
+                    self._fall_back("a client's module and data are too large for a batch", None)
+                yield from self._train_waiting(waiting, weights)
+                waiting, count, size = {}, 0, 0
+        yield from self._train_waiting(waiting, weights)
+
+    def _train_waiting(self, waiting: dict[_Kind, list[_Waiting]], weights: Weights) -> Iterator[Any]:
+        for kind, group in waiting.items():
+            if len(group) > 1:
+                yield from self._train_group(kind, sorted(group, key=lambda one: -one.member.recipe.samples), weights)
+                continue
+            if other := next((other for other in waiting if other is not kind), None):
+                part = next(name for name, one, two in zip(_Kind._fields, kind, other, strict=True) if one != two)
+                self._fall_back(f"their {part} differ", None)
+            yield group[0].client
+
+    def _train_group(self, kind: _Kind, group: list[_Waiting], weights: Weights) -> Iterator[Any]:
+        done = 0
+        for results in self._results(kind, [one.member for one in group], weights):
+            for (client, task, _), result in zip(group[done:], results, strict=False):
+                task.trained_ahead = result
+                try:
+                    yield client
+                finally:
+                    task.trained_ahead = None
+            done += len(results)
+        yield from (one.client for one in group[done:])
+
+    def _results(self, kind: _Kind, members: list[Member], weights: Weights) -> Iterator[list[TrainedAhead | None]]:
+        """Yield the results of each batch, until one cannot be trained."""
+        recipe, rules = members[0].recipe, dict(kind.optimizers)
+        try:
+            if any(has_hooks(sys.modules[owner.__module__]) for owner in (torch.nn.Module, torch.optim.Optimizer)):
+                raise NotBatchableError("PyTorch has global hooks")  # noqa: TRY301 - handled like the other reasons
+            forward, loss = isolated_copy((recipe.forward, recipe.loss))  # if they turn out to keep state, the client's own is untouched
+            recipe = recipe._replace(forward=forward, loss=loss)
+            training = BatchTraining(kind.modules, rules, recipe, weights, _cached(self._traces, (kind.modules, kind.losses), dict))
+            capacity = (_CPU_BYTES if recipe.device.type == "cpu" else _GPU_BYTES) // max(training.client_bytes(members[0]), 1)
+            if capacity < 2:
+                self._fall_back("the module and its activations are too large for a batch", None)
+                return
+            size = math.ceil(len(members) / math.ceil(len(members) / capacity))
+            for start in range(0, len(members), size):
+                began = time.monotonic()
+                results = training.train(members[start : start + size])
+                self.seconds += time.monotonic() - began
+                if signature((recipe.forward, recipe.loss), "the loss or forward function") != kind.losses:
+                    raise NotBatchableError("the loss or forward function keeps state")  # noqa: TRY301 - as above
+                if None in results and not members[0].work.superseded():
+                    # Some kernels multiply the other clients' values by zero, which would spread a NaN.
+                    self._fall_back("their results in a batch were not finite", None)
+                yield results
+        except Exception as error:  # noqa: BLE001 - as in `train`
+            kind.modules.reset()
+            self._explain(error)
+
+    def _explain(self, error: Exception) -> None:
+        if isinstance(error, (MemoryError, torch.cuda.OutOfMemoryError)) or "can't allocate memory" in str(error):
+            raise MemoryError(str(error)) from error
+        if isinstance(error, NotBatchableError):
+            self._fall_back(str(error), None)
+        elif "data-dependent" in str(error) or ".item()" in str(error):
+            self._fall_back("the module or the loss has control flow that depends on the data", error)
+        elif "randomness" in str(error):
+            self._fall_back("the module or the loss draws random numbers other than those of dropout layers", error)
+        else:
+            self._fall_back(f"training them with torch.func.vmap raised {type(error).__name__}; see the worker's log", error)
+
+    def _kind(self, task: TorchTask, recipe: Recipe, rules: dict[Hashable, tuple[tuple[str, Rule], ...]]) -> _Kind:
+        """Return what a client must have in common with others. ``rules`` is a cache for this round."""
+        losses = signature((recipe.forward, recipe.loss), "the loss or forward function")
+        if task not in self._by_task:
+            factory = _signature_or_none(recipe.module_factory) if recipe.shared is None else None
+            # Creating a module takes longer than training it in a batch, so equal factories are called only once.
+            create = partial(self._network, recipe)
+            self._by_task[task] = create() if factory is None else _cached(self._by_factory, factory, create), factory is None
+        network, has_own = self._by_task[task]
+        key = network, _signature_or_none(recipe.optimizer_factory)
+        if key[1] is None or key not in rules:
+            source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors  # the factory may refer to its module
+            trainable = {name: source[name] for name, tensor in network.tensors.items() if tensor.requires_grad}
+            rules[key] = tuple(read_rules(recipe.optimizer_factory(trainable.values()), trainable).items())
+        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules[key]) < network.trainable:
+            raise NotBatchableError("the optimizer leaves out parameters that are not frozen")
+        return _Kind(network, losses, rules[key], (recipe.batch_size, recipe.clip_norm, recipe.proximal_mu, recipe.device, recipe.shared))
+
+    def _network(self, recipe: Recipe) -> Network:
+        module = recipe.unused_module()
+        described = module_signature(module)
+        return _cached(self._networks, described, lambda: Network(module, described))
+
+
+def _recipe(task: TorchTask) -> Recipe:
+    """Return how a task trains, unless it does something that a batch cannot."""
+    for owner in (task, *type(task).__mro__[: type(task).__mro__.index(TorchTask)]):
+        if overridden := _TRAINING_METHODS.intersection(vars(owner)):
+            raise NotBatchableError(f"the task overrides {min(overridden)}()")
+    recipe = task.recipe()
+    if recipe.unbatchable:
+        raise NotBatchableError(f"the task has {recipe.unbatchable}")
+    return recipe
+
+
+def _signature_or_none(factory: object) -> Hashable:
+    try:
+        return signature(factory, "")
+    except NotBatchableError:
+        return None
+
+
+def _cached(cache: OrderedDict[Hashable, _T], key: Hashable, create: Callable[[], _T]) -> _T:
+    if (value := cache.get(key)) is None:
+        value = cache[key] = create()
+        if len(cache) > _KEPT:
+            cache.popitem(last=False)
+    return value
