@@ -161,6 +161,18 @@ def parser() -> argparse.ArgumentParser:
     simulate.add_argument("--per-round", type=int, default=100, help="number of clients that a round trains (100)")
     simulate.add_argument("--rounds", type=int, default=20, help="number of measured rounds (20)")
     simulate.add_argument("--repeats", type=int, default=5, help="number of pairs of simulation and control (5)")
+    simulate.add_argument("--batched", action="store_true", help="train the clients in batches (simulation.batched)")
+    simulate.add_argument(
+        "--dirichlet", type=float, default=0.0, metavar="ALPHA", help="give the clients Dirichlet(ALPHA) sizes, such as 0.5"
+    )
+
+    peers = benches.add_parser("peers", help="the batched job of `simulate`, relative to pfl-research and Flower")
+    peers.add_argument("--pfl", type=Path, metavar="PYTHON", help="a Python that has pfl 0.6 and PyTorch")
+    peers.add_argument("--flower", type=Path, metavar="PYTHON", help="a Python that has flwr[simulation] 1.42 and PyTorch")
+    peers.add_argument("--clients", type=int, default=1000, help="number of clients (1000)")
+    peers.add_argument("--per-round", type=int, default=100, help="number of clients that a round trains (100)")
+    peers.add_argument("--rounds", type=int, default=10, help="number of measured rounds; Flower runs one (10)")
+    peers.add_argument("--repeats", type=int, default=5, help="number of runs of each (5)")
 
     report = benches.add_parser("report", help="cost of the report of a small run and of one with many workers")
     report.add_argument("--workers", type=int, default=1000, help="number of simulated workers in the large run (1000)")
@@ -252,7 +264,12 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "simulate":
             from bench.simulate import measure_simulate  # needs PyTorch
 
-            return measure_simulate(given.clients, given.per_round, rounds=given.rounds, repeats=given.repeats)
+            options = {"rounds": given.rounds, "repeats": given.repeats, "batched": given.batched, "alpha": given.dirichlet}
+            return measure_simulate(given.clients, given.per_round, **options)
+        case "peers":
+            from bench.peers import measure_peers  # needs PyTorch
+
+            return measure_peers(given.clients, given.per_round, given.pfl, given.flower, rounds=given.rounds, repeats=given.repeats)
         case "resume":
             return measure_resume(given.mb, given.break_mb, nginx=given.nginx)
         case "wire":

@@ -1,7 +1,7 @@
 """Measure simulated clients: ``python -m bench simulate --clients 1000``.
 
-Each client trains a small convolutional network for one epoch on 12 images. The control does the same training in as many processes as the
-simulation has, in a plain loop without coordinator, transfers, checks and sums.
+The job is that of `bench.small_clients`. The control does the same training in as many processes as the simulation has, in a plain loop
+without coordinator, transfers, checks and sums.
 """
 
 from __future__ import annotations
@@ -16,25 +16,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import psutil
 import torch
 from torch import nn
 
-from bench.figures import family_mb, machine, spread, tell
+from bench.figures import cpu_seconds, family_mb, machine, spread, tell
 from bench.job import FEDCORE, ROOT
-from fedcore.protocol.events import CheckpointWritten, RoundOpened
+from bench.small_clients import BATCH, WARM_UP, images, network, sgd, sizes, train_epoch
+from fedcore.protocol.events import CheckpointWritten, ClientsUnbatched, RoundOpened
 from fedcore.report.run_directory import EVENTS, read_events
 from fedcore.tasks.torch import TorchTask
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from fedcore.tasks import Context
 
 
-WARM_UP = 3
-"""Number of rounds before the measurement, in which PyTorch gets its memory."""
-_IMAGES, _BATCH, _RATE = 12, 4, 0.05
-_LOOK_SECONDS = 2.0
+_LOOK_SECONDS, _LOOKS_PER_MEMORY = 0.1, 20
 """A look at the memory of all processes takes the kernel some milliseconds."""
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -42,75 +39,64 @@ kind: FederatedJob
 metadata: {{name: simulate}}
 spec:
   rounds: {rounds}
-  task: {{entrypoint: "bench.simulate:task"}}
+  task: {{entrypoint: "bench.simulate:task", parameters: {{dirichlet: "{alpha}"}}}}
   evaluation: {{everyRounds: 0}}
   quorum: {{workersPerRound: {per_round}}}
   workers: {{replicas: {clients}}}
+  simulation: {{batched: {batched}}}
 """
-
-
-def network() -> nn.Module:
-    """Return a network with 47,290 parameters for images of 28 x 28."""
-    first, second = nn.Conv2d(1, 8, 3), nn.Conv2d(8, 16, 3)
-    layers = [first, nn.ReLU(), nn.MaxPool2d(2), second, nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(400, 112), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Linear(112, 10))
-
-
-def sgd(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    return torch.optim.SGD(parameters, lr=_RATE)
-
-
-def images(client: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the images of a client, and their labels."""
-    random = np.random.default_rng(client)
-    return torch.from_numpy(random.random((_IMAGES, 1, 28, 28), np.float32)), torch.from_numpy(random.integers(0, 10, _IMAGES))
 
 
 def task(context: Context) -> TorchTask:
     """Return the task of one client."""
-    return TorchTask(
-        module=network, optimizer=sgd, loss=nn.functional.cross_entropy, train_data=lambda: images(context.index), batch_size=_BATCH
-    )
+    data = images(context.index, sizes(context.replicas, float(context.parameters.get("dirichlet", 0)))[context.index])
+    return TorchTask(module=network, optimizer=sgd, loss=nn.functional.cross_entropy, train_data=data, batch_size=BATCH)
 
 
-def train_plainly(clients: int, per_process: int, rounds: int, seed: int) -> float:
-    """Train so many clients in each round, and return the seconds for a round."""
+def train_plainly(clients: int, per_process: int, rounds: int, seed: int, alpha: float = 0.0) -> tuple[float, float]:
+    """Train so many clients in each round, and return the seconds for a round, and its processor seconds."""
     torch.set_num_threads(1)
-    random, model, kept = np.random.default_rng(seed), network(), lru_cache(1000)(images)
+    random, model, kept, counts = np.random.default_rng(seed), network(), lru_cache(1000)(images), sizes(clients, alpha)
     base = {name: value.clone() for name, value in model.state_dict().items()}
-    began = 0.0
+    began = used = 0.0
     for number in range(WARM_UP + rounds):
         if number == WARM_UP:
-            began = time.monotonic()
+            began, used = time.monotonic(), time.process_time()
         for client in random.integers(0, clients, per_process).tolist():
             model.load_state_dict(base)
-            optimizer = sgd(model.parameters())
-            inputs, labels = kept(client)
-            for batch in torch.randperm(_IMAGES).view(-1, _BATCH):
-                optimizer.zero_grad()
-                loss: Any = nn.functional.cross_entropy(model(inputs[batch]), labels[batch])
-                loss.backward()
-                optimizer.step()
-    return (time.monotonic() - began) / rounds
+            train_epoch(model, *kept(client, counts[client]))
+    return (time.monotonic() - began) / rounds, (time.process_time() - used) / rounds
 
 
-def control_seconds(clients: int, per_round: int, rounds: int, processes: int) -> float:
-    """Return the seconds for a round of the plain loops, which run at the same time."""
+def control_seconds(clients: int, per_round: int, rounds: int, processes: int, alpha: float) -> tuple[float, float]:
+    """Return the seconds for a round of the plain loops, which run at the same time, and the processor seconds of all."""
     with multiprocessing.get_context("spawn").Pool(processes) as pool:
-        return max(pool.starmap(train_plainly, [(clients, per_round // processes, rounds, seed) for seed in range(processes)], chunksize=1))
+        loops = [(clients, per_round // processes, rounds, seed, alpha) for seed in range(processes)]
+        seconds, used = zip(*pool.starmap(train_plainly, loops, chunksize=1), strict=True)
+    return max(seconds), sum(used)
 
 
-def run_simulation(clients: int, per_round: int, rounds: int) -> dict[str, float]:
-    """Run the job, and return seconds for a round and until the first one, and the peak memory of all processes together."""
+def run_simulation(clients: int, per_round: int, rounds: int, *, batched: bool = False, alpha: float = 0.0) -> dict[str, float]:
+    """Run the job, and return seconds for a round and until the first one, and the peak memory of all processes together.
+
+    ``cpu_s`` is the processor time of all processes for a round, interpolated between looks at them.
+    """
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
         job, run_dir = Path(folder) / "job.yaml", Path(folder) / "run"
-        job.write_text(JOB.format(rounds=WARM_UP + rounds, clients=clients, per_round=per_round), encoding="utf-8")
-        launched, peak = time.time(), 0.0
+        text = JOB.format(rounds=WARM_UP + rounds, clients=clients, per_round=per_round, batched=str(batched).lower(), alpha=alpha)
+        job.write_text(text, encoding="utf-8")
+        launched, peak, has_begun, family = time.time(), 0.0, False, list[int]()
+        looks: list[tuple[float, float]] = []
         command = [*FEDCORE, "run", str(job), "--simulate", "--run-dir", str(run_dir), "-q", "--no-report"]
         with (Path(folder) / "out").open("w+") as out:
             process = subprocess.Popen(command, stdout=out, stderr=out, env={**os.environ, "PYTHONPATH": str(ROOT)})
             while process.poll() is None:
-                peak = max(peak, family_mb(process.pid))
+                if len(looks) % _LOOKS_PER_MEMORY == 0:
+                    peak = max(peak, family_mb(process.pid))
+                if not has_begun:  # after that, the processes remain the same
+                    has_begun = (run_dir / EVENTS).exists() and b"round_opened" in (run_dir / EVENTS).read_bytes()
+                    family = _family(process.pid)
+                looks.append((time.time(), cpu_seconds(family)))
                 time.sleep(_LOOK_SECONDS)
             if process.returncode:
                 out.seek(0)
@@ -118,26 +104,41 @@ def run_simulation(clients: int, per_round: int, rounds: int) -> dict[str, float
         events = list(read_events(run_dir / EVENTS))
     opened = {event.round: event.time.timestamp() for event in events if isinstance(event, RoundOpened)}
     ended = next(event.time.timestamp() for event in events if isinstance(event, CheckpointWritten) and event.version == WARM_UP + rounds)
-    return {"round_s": (ended - opened[WARM_UP + 1]) / rounds, "ready_s": opened[1] - launched, "peak_mb": peak}
+    if reasons := [event.reason for event in events if isinstance(event, ClientsUnbatched)]:
+        tell(f"some clients trained in turn: {'; '.join(reasons)}")
+    times, used = np.array(looks).T
+    first, last = np.interp([opened[WARM_UP + 1], ended], times, np.maximum.accumulate(used))
+    seconds = {"round_s": (ended - opened[WARM_UP + 1]) / rounds, "cpu_s": float(last - first) / rounds}
+    return {**seconds, "ready_s": opened[1] - launched, "peak_mb": peak}
 
 
-def measure_simulate(clients: int, per_round: int, *, rounds: int, repeats: int) -> dict[str, Any]:
-    """Alternate between simulation and control, and return the results."""
+def _family(parent: int) -> list[int]:
+    try:
+        return [parent, *(child.pid for child in psutil.Process(parent).children(recursive=True))]
+    except psutil.Error:
+        return []
+
+
+def measure_simulate(clients: int, per_round: int, *, rounds: int, repeats: int, batched: bool, alpha: float) -> dict[str, Any]:
+    """Alternate between simulation and control, and return the results. With ``alpha``, the clients differ in size."""
     processes, ours, controls = len(os.sched_getaffinity(0)), [], []
     for repeat in range(repeats):
-        ours.append(run_simulation(clients, per_round, rounds))
-        controls.append(control_seconds(clients, per_round, rounds, processes))
-        tell(f"simulate {clients} {repeat + 1}/{repeats}: {ours[-1]['round_s']:.3f} s, control {controls[-1]:.3f} s")
+        ours.append(run_simulation(clients, per_round, rounds, batched=batched, alpha=alpha))
+        controls.append(control_seconds(clients, per_round, rounds, processes, alpha))
+        tell(f"simulate {clients} {repeat + 1}/{repeats}: {ours[-1]['round_s']:.3f} s, control {controls[-1][0]:.3f} s")
     return {
         "bench": "simulate",
+        "batched": batched,
+        "dirichlet": alpha or None,
         "clients": clients,
         "per_round": per_round,
         "processes": processes,
         "repeats": repeats,
         "rounds": rounds,
-        **spread("ratio", [our["round_s"] / control for our, control in zip(ours, controls, strict=True)], 3),
+        **spread("ratio", [our["round_s"] / seconds for our, (seconds, _) in zip(ours, controls, strict=True)], 3),
+        **spread("cpu_ratio", [our["cpu_s"] / used for our, (_, used) in zip(ours, controls, strict=True)], 3),
         **spread("round_s", [our["round_s"] for our in ours]),
-        **spread("control_s", controls),
+        **spread("control_s", [seconds for seconds, _ in controls]),
         **spread("ready_s", [our["ready_s"] for our in ours], 1),
         "peak_mb": round(max(our["peak_mb"] for our in ours)),
         **machine(),
