@@ -196,6 +196,7 @@ BATCHED = {
     "convolutions": {"module": cnn, "data": partial(rows, shape=(2, 8, 8))},
     "a constant attribute": custom(lambda module, hidden: hidden * module.scale * module.scratch, scale=torch.arange(8.0) / 8),
     "BatchNorm": {"module": lambda: mlp(nn.BatchNorm1d(8))},
+    "LayerNorm and GroupNorm": {"module": lambda: mlp(nn.LayerNorm(8), nn.PReLU(), nn.GroupNorm(2, 8))},
     "frozen": {"module": with_frozen_part, "proximal_mu": 0.1},
     "frozen and not shared": {"module": with_frozen_part, "share": "trainable"},
     "tied, with padding": {"module": Tied, "data": tokens},
@@ -237,6 +238,7 @@ IN_TURN = {
     "the optimizer is RMSprop": {"optimizer": torch.optim.RMSprop},
     "leaves out parameters": {"optimizer": in_groups, "clip_norm": 0.1},
     "has hooks": {"module": with_hook},
+    "depends on requires_grad": custom(lambda _, hidden: -hidden if hidden.requires_grad else hidden),
     "overrides train()": {"kind": Overriding},
     "keep_optimizer_state": {"keep_optimizer_state": True, "optimizer": Adam},
     "state outside its state_dict": custom(count_calls, calls=0),
@@ -341,6 +343,15 @@ def test_an_error_of_the_task_names_its_client(simulate):
 
     with pytest.raises(WorkerExitError, match="client 4: training failed: IndexError"):
         simulate(entrypoint(data=data), batched=True)
+
+
+def test_an_index_beyond_an_embedding_does_not_reach_the_next_clients_table(simulate):
+    def data(index):
+        words, labels = tokens(index)
+        return words + (index == 0), labels
+
+    with pytest.raises(WorkerExitError, match="client 0: training failed: IndexError"):
+        simulate(entrypoint(module=Tied, data=data), batched=True, epochs=0.5)
 
 
 def test_other_tasks_are_refused(tmp_path):

@@ -32,6 +32,8 @@ Objective: TypeAlias = "Callable[[nn.Module, Any], Tensor]"
 
 _DROPOUTS = {functional.dropout, functional.dropout1d, functional.dropout2d, functional.dropout3d}
 _HALF = {torch.float16, torch.bfloat16}
+_REQUIRES_GRAD = Tensor.requires_grad.__get__  # type: ignore[attr-defined]  # a descriptor
+"""Under vmap, this attribute is false for all tensors."""
 
 
 @dataclass(slots=True)
@@ -42,8 +44,7 @@ class Trace:
     """For each call of dropout, a function that draws its mask from the global generator."""
     saved_bytes: int = 0
     """Size of the activations that are kept for the backward pass."""
-    has_padding: bool = False
-    """Whether an embedding has a ``padding_idx``."""
+    has_embedding: bool = False
 
 
 class Network:
@@ -139,7 +140,7 @@ class Network:
                 masks.append([draw() for draw in trace.dropouts])
 
         def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
-            with _Replaying(iter(own_masks)) if trace.dropouts or trace.has_padding else nullcontext():
+            with _Replaying(iter(own_masks)) if trace.dropouts or trace.has_embedding else nullcontext():
                 return self.loss(objective, tensors | common, batch)
 
         before = python_generators()
@@ -171,8 +172,9 @@ def stack(batches: Sequence[Any], join: Callable[[Any], Tensor] = torch.stack) -
 
 
 def _embedding(indices: Tensor, weight: Tensor, padding_idx: int | None = None, *others: Any, **options: Any) -> Tensor:
-    # vmap concatenates the clients' tables, so that padding_idx would stop the gradient only in the first.
-    output = functional.embedding(indices, weight, None, *others, **options)
+    # vmap concatenates the clients' tables. An invalid index would select another's row, and padding_idx apply only to the first.
+    checked = torch.where((indices >= 0) & (indices < len(weight)), indices, -(2**31))
+    output = functional.embedding(checked, weight, None, *others, **options)
     if padding_idx is None:
         return output
     return torch.where((indices == padding_idx % len(weight)).unsqueeze(-1), output.detach(), output)
@@ -189,8 +191,10 @@ class _Tracing(TorchFunctionMode):
             like = torch.empty_like(args[0], device="meta")  # the mask is drawn in the order of the input's memory
             device = args[0].device
             self._trace.dropouts.append(lambda: func(torch.ones_like(like, device=device), **kwargs))
-        self._trace.has_padding |= func is functional.embedding and kwargs.get("padding_idx") is not None
+        self._trace.has_embedding |= func is functional.embedding
         result = func(*args, **kwargs)
+        if func is Tensor.register_hook or (result is True and func == _REQUIRES_GRAD):
+            raise NotBatchableError("the forward pass registers hooks, or depends on requires_grad")
         if isinstance(result, Tensor) and result.dtype in _HALF:
             raise NotBatchableError("the forward pass uses mixed precision")
         return result

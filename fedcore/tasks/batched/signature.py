@@ -136,6 +136,8 @@ class _Describer:
 
     def _module(self, module: nn.Module) -> Hashable:
         kind = type(module)
+        if isinstance(module, nn.RNNBase):
+            raise NotBatchableError(f"{self._subject} has a layer that vmap does not support: {kind.__name__}")
         if has_hooks(module):
             raise NotBatchableError(f"{self._subject} has hooks")
         if any(not getattr(kind, name).__module__.startswith("torch.nn.") for name in _LOADING):
