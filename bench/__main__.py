@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from bench.against import measure_against
 from bench.flower import measure_flower
 from bench.heart import measure_heart
+from bench.latency import measure_latency
 from bench.masks import measure_masked_round, measure_masks
 from bench.memory import measure_memory, measure_soak
 from bench.object_storage import measure_object_storage
@@ -101,6 +102,14 @@ def parser() -> argparse.ArgumentParser:
     against.add_argument("--rounds", type=int, default=100, help="number of rounds in each run (100)")
     against.add_argument("--of", choices=["all", "coordinator"], default="all", help="whose processor time counts (all)")
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
+
+    latency = benches.add_parser("latency", help="a small secure round over slow links, compared with another checkout of FedCore")
+    latency.add_argument("checkout", type=Path, help="folder of the other checkout")
+    _size(latency, workers=4, mb=0.01)
+    latency.add_argument("--round-trip-ms", type=float, default=50.0, help="round-trip time of the links (50)")
+    latency.add_argument("--plain", action="store_true", help="without secure aggregation")
+    latency.add_argument("--rounds", type=int, default=8, help="number of rounds in each run (8)")
+    latency.add_argument("--pairs", type=int, default=5, help="number of pairs of runs (5)")
 
     lora = benches.add_parser("lora", help="transferred bytes of a transformer with LoRA, relative to the trained weights")
     lora.add_argument("--workers", type=int, default=2)
@@ -225,6 +234,9 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_report(given.workers, given.rounds, given.repeats)
         case "against":
             return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
+        case "latency":
+            link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain}
+            return measure_latency(given.checkout, given.workers, given.mb, **link, rounds=given.rounds, pairs=given.pairs)
         case "flower":
             return measure_flower(given.clients, given.per_round, given.rounds)
         case "masks":

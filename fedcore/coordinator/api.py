@@ -18,6 +18,7 @@ from pydantic import BaseModel, ValidationError
 from fedcore.auth.keys import SITE, Challenger
 from fedcore.auth.tokens import read_token
 from fedcore.codecs.codec import PLAIN
+from fedcore.coordinator.attachments import Attachments
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
@@ -36,6 +37,8 @@ from fedcore.protocol.messages import (
     Hello,
     JobStatus,
     Message,
+    NextReply,
+    NextRequest,
     SubmitReply,
     TaskKind,
     TaskOrder,
@@ -64,8 +67,6 @@ _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
 _DIGEST = re.compile("[0-9a-f]{32}")
 _BUSY_SECONDS = 2
-_NEXT_TASK_SECONDS = 0.1
-"""Maximum delay of the response to an upload. In longer rounds, one extra call does not matter."""
 _LOGGED_CHARS = 200
 
 Parsed = TypeVar("Parsed", bound=BaseModel)
@@ -91,6 +92,7 @@ class Api:
         self._contested: Counter[str] = Counter()
         """By site: registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key
+        self._attachments = Attachments(runtime.versions)
         self._challenger = Challenger(token_key) if token_key else None
 
     @cached_property
@@ -150,7 +152,11 @@ class Api:
             case "fedcore.heartbeat", [str(session), int(number), int() | float() as done, int() | float() as wait]:
                 return await self._ask(lambda ticket: msg.Heartbeat(session, ticket, number, float(done), float(wait)), waiting)
             case "fedcore.submit", [str(session), int(number), dict(update)]:
-                return await self._submit(session, number, dict(update), waiting)
+                reply = await self._submit(session, number, dict(update), waiting)
+                if "next" not in update or "weights" in update:  # inline weights hold a slot, which others may be waiting for
+                    return reply
+                following = await self.next_task(session, NextRequest.parse(update["next"]), waiting)
+                return reply | following.to_wire() | ({"weights": following.weights} if following.attached else {})
             case "fedcore.weights", [str(session), int(version)]:
                 return self._inline_weights(session, version)
             case "fedcore.leave", [str(session), str(reason)]:
@@ -367,10 +373,17 @@ class Api:
         reply = reply.model_copy(update={"upload": "", "result": answer["result"], "reason": answer.get("reason", "")})
         return _STATUS[Result(reply.result)], reply
 
-    async def next_task(self, session: str) -> TaskOrder | None:
-        """Return the next task of a worker whose update was accepted, if one becomes available shortly."""
-        task = await self._runtime.call(lambda ticket: msg.RequestTask(session, ticket, _NEXT_TASK_SECONDS))
-        return task if isinstance(task, TaskOrder) and task.kind is not TaskKind.WAIT else None
+    async def next_task(self, session: str, request: NextRequest, waiting: Waiting = nullcontext) -> NextReply:
+        """Return the next task of a worker that has answered, if there is one in time, and its global model if that is small."""
+        runtime, began = self._runtime, self._runtime.now()
+        task = await runtime.call(lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds), waiting)
+        waited = round(runtime.now() - began, 4)
+        if not isinstance(task, TaskOrder) or task.kind is TaskKind.WAIT:
+            return NextReply(waited_seconds=waited)
+        may_download = task.base is not None and runtime.engine.serves(task.base.version) and self.authenticate(session)
+        href, weights = self._attachments.find(task, request, runtime.engine.spec.workers.replicas) if may_download else (None, b"")
+        self.sent(len(weights))
+        return NextReply(task=task, waited_seconds=waited, attached=href, weights=weights)
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an incomplete or refused update, and return the response if it was refused."""

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import json
 from enum import IntEnum, StrEnum
-from typing import Annotated, Any, Literal, Self, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, model_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, ValidationError, model_validator
 
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
+
+if TYPE_CHECKING:
+    import builtins
 
 PROTOCOL = "1"
 RPC_PATH = "/RPC2"
@@ -27,7 +30,7 @@ REPORT_HEADER = "Fedcore-Report"
 COMPRESSION_HEADER = "Fedcore-Compression"
 """Header of an upload: the `Compression` of its body, if it has one."""
 NEXT_HEADER = "Fedcore-Next"
-"""Header for an upload with its report: include the worker's next task in the response if it is available shortly."""
+"""Header for an upload with its report: a `NextRequest` as JSON, or ``1`` for its defaults."""
 SUM64_HEADER = "Fedcore-Sum64"
 """Header of an upload with the checksum of its body (`fedcore.protocol.checksum`); the coordinator refuses a body whose
 checksum differs.
@@ -55,6 +58,8 @@ MAX_METRICS = 32
 """Maximum number of metrics in one report."""
 MAX_ANSWER_BYTES = 2 * 2**20
 """Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters of parameters."""
+MAX_ATTACHED_BYTES = 2**20
+"""Largest global model that is sent along with its task. For a larger one, a request costs little next to the transfer."""
 MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
 DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
@@ -545,14 +550,45 @@ class JobStatus(Message):
     """Live workers."""
 
 
-class SubmitReply(Message):
+class NextRequest(Message):
+    """Asks for the worker's next task in the response to an upload or to ``fedcore.submit``, which saves a request."""
+
+    wait_seconds: float = Field(0.1, ge=0)
+    """How long the response may be delayed for it; at most one heartbeat interval."""
+    model: bool = False
+    """Whether to attach the task's global model if it is small, which saves another one."""
+    kept: int | None = None
+    """The version that the worker has kept, if the job sends deltas."""
+
+    @classmethod
+    def parse(cls, value: Any) -> Self:
+        """Parse a struct or its JSON. Anything else means the defaults: the update has counted already, so it is too late to refuse."""
+        try:
+            return cls.model_validate_json(value) if isinstance(value, str) else cls.model_validate(value)
+        except ValidationError:
+            return cls()
+
+
+class NextReply(Message):
+    """The part of a response that answers a `NextRequest`."""
+
+    task: TaskOrder | None = None
+    waited_seconds: float | None = None
+    """How long the response was delayed."""
+    attached: str | None = None
+    """The path from which ``weights`` would otherwise be downloaded."""
+    weights: bytes = Field(b"", exclude=True, repr=False)
+    """The global model or its delta. It is a base64 member in XML-RPC, and follows the JSON and a line feed otherwise."""
+
+
+class SubmitReply(NextReply):
     """Result of ``fedcore.submit``: accepted, duplicate, stale or rejected, with the reason if the update does not count."""
 
     result: str
     reason: str = ""
 
 
-class UploadReply(Message):
+class UploadReply(NextReply):
     """JSON body of the responses to ``PUT /v1/uploads/{round}``."""
 
     upload: str = ""
@@ -563,5 +599,21 @@ class UploadReply(Message):
     result: str = ""
     """As in `SubmitReply`, or ``refused``; empty if ``upload`` is set."""
     reason: str = ""
-    task: TaskOrder | None = None
-    """See `NEXT_HEADER`."""
+
+    def to_body(self) -> builtins.bytes:
+        """Return the body of the response."""
+        text = self.model_dump_json(exclude_none=True).encode()
+        return b"\n".join((text, self.weights)) if self.attached else text
+
+    @classmethod
+    def from_body(cls, body: builtins.bytes) -> Self:
+        """Parse the body of a response.
+
+        Raises
+        ------
+        ValidationError
+            It is something else.
+        """
+        text, _, weights = body.partition(b"\n")
+        reply = cls.model_validate_json(text)
+        return reply.model_copy(update={"weights": weights}) if reply.attached else reply

@@ -51,7 +51,7 @@ METHODS: dict[str, Method] = {
     "fedcore.submit": Method(
         "struct",
         {"session": "string", "round": "int", "update": "struct"},
-        "Report an update of this round: base, samples, and upload or weights as base64.",
+        "Report an update of this round: base, samples, and upload or weights as base64. With next, also return the next task.",
     ),
     "fedcore.weights": Method(
         "base64", {"session": "string", "version": "int"}, "Return the safetensors bytes of a global model, up to inline_limit_bytes."

@@ -419,7 +419,7 @@ def _describe(error: Exception) -> str:
 def _parse_reply(body: bytes) -> UploadReply | None:
     """Return the coordinator's reply outside of XML-RPC; None if the body is something else."""
     try:
-        reply = UploadReply.model_validate_json(body)
+        reply = UploadReply.from_body(body)
     except ValidationError:
         return None
     return reply if reply.upload or reply.result else None

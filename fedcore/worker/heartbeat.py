@@ -1,11 +1,13 @@
 """Heartbeats while the worker is busy. The responses notify it immediately when a round is over and its work is no longer needed.
 
 One thread sends them on its own connection. During a round, the coordinator responds when the round is over or a heartbeat interval has
-passed. The first heartbeat is sent after 0.2 s, so short tasks send none.
+passed. The first heartbeat is sent after 0.2 s, so short tasks send none. Work outside of a round, such as an upload, cannot be
+superseded, so it sends its first one after half an interval.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from contextlib import contextmanager
@@ -34,6 +36,10 @@ class HeartbeatThread:
         self._session = session
         self._changed = threading.Condition()
         self._activity: Activity | None = None
+        self._due_at = 0.0
+        """When the activity needs its first heartbeat."""
+        self._wakes_at = math.inf
+        """When the thread next looks at the activity by itself. Waking it for each one would slow down short rounds."""
         self._stopping = False
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
@@ -43,11 +49,13 @@ class HeartbeatThread:
     def activity(self, round_number: int | None) -> Iterator[Activity]:
         """Send heartbeats until the block ends; the worker must be registered."""
         activity = Activity(round_number)
+        delay = self._session.welcome.heartbeat_seconds / 2 if round_number is None else _FIRST_SECONDS
         with self._changed:
-            self._activity = activity
+            self._activity, self._due_at = activity, time.monotonic() + delay
             if self._stopping:
                 activity.superseded.set()
-            self._changed.notify()
+            if self._due_at < self._wakes_at:
+                self._changed.notify()
         try:
             yield activity
         finally:
@@ -78,8 +86,7 @@ class HeartbeatThread:
     def _run(self) -> None:
         while (activity := self._next()) is not None:
             try:
-                if not activity.ended.wait(_FIRST_SECONDS):
-                    self._send_heartbeats(activity)
+                self._send_heartbeats(activity)
             except WorkerExitError as error:
                 # The worker's own next call raises the same error; until then its work is useless.
                 log_event("work_in_vain", reason=str(error.status.reason))
@@ -93,9 +100,16 @@ class HeartbeatThread:
         self._session.disconnect()
 
     def _next(self) -> Activity | None:
+        """Wait until an activity needs a heartbeat, and return it; None after `close`."""
         with self._changed:
-            self._changed.wait_for(lambda: self._activity is not None or self._closed)
-            return None if self._closed else self._activity
+            while not self._closed:
+                now = time.monotonic()
+                if self._activity is not None and now >= self._due_at:
+                    return self._activity
+                is_idle = self._activity is None and now >= self._due_at
+                self._wakes_at = math.inf if is_idle else min(self._due_at, now + _FIRST_SECONDS)
+                self._changed.wait(None if is_idle else self._wakes_at - now)
+            return None
 
     def _send_heartbeats(self, activity: Activity) -> None:
         while not activity.ended.is_set():

@@ -34,6 +34,8 @@ from fedcore.protocol.messages import (
     HeartbeatReply,
     Hello,
     Message,
+    NextReply,
+    NextRequest,
     SubmitReply,
     TaskKind,
     TaskOrder,
@@ -65,6 +67,8 @@ Reply = TypeVar("Reply", bound=Message)
 _LEAVE_SECONDS = 5.0
 _MIN_POLL_SECONDS = 0.1
 """Minimum interval between polls that return no task, however quickly the coordinator responds."""
+_NEXT_SECONDS = 1.0
+"""How long the response to an answer may wait for the next task. It delays a stop, and in longer rounds two more requests do not matter."""
 _JITTER = wait_random_exponential(multiplier=0.1, max=5.0)
 
 
@@ -106,8 +110,12 @@ class Session:
         self._welcome: Welcome | None = None
         self._breach: ExitStatus | None = None
         """Set once a welcome has contradicted the first one. Every later call then ends the worker."""
-        self._given: dict[str, TaskOrder | None] = {}
-        """By session: the task that came with the response to the last upload."""
+        self._given: dict[str, NextReply] = {}
+        """By session: the response to the last answer, which may have the next task."""
+        self._attached: dict[tuple[str, str | None], bytes] = {}
+        """By base id and path: the download that came with the current task."""
+        self.kept_version: int | None = None
+        """The global model from which the worker can apply a delta."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
         self._answered_at = time.monotonic()
@@ -149,9 +157,12 @@ class Session:
 
     def next_task(self) -> TaskOrder:
         """Return the next task; wait for one up to a heartbeat interval."""
-        if (given := self._given.pop(self.id, None)) is not None:
+        given, self._attached = self._given.pop(self.id, None), {}
+        if given is not None and given.task is not None:
+            if given.task.base is not None:
+                self._attached = {(given.task.base.id, given.attached): given.weights}
             self._ready.refresh()
-            return given
+            return given.task
         wait, began = self._poll_seconds(), time.monotonic()
         order = self._call(TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True)
         if order.kind is TaskKind.WAIT:
@@ -159,7 +170,7 @@ class Session:
         return order
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
-        """Download a global model, into ``buffer`` if it has the right size.
+        """Download a global model, into ``buffer`` if it has the right size. That takes no request if it came with the task.
 
         Raises
         ------
@@ -167,6 +178,10 @@ class Session:
             The version no longer exists.
         """
         into = Download(base.bytes, buffer if buffer is not None and len(buffer) == base.bytes else bytearray())
+        attached = self._attached.pop((base.id, base.href), None)
+        if attached is not None and len(attached) == base.bytes:
+            into.buffer[:] = attached
+            return into.buffer
         session = self.id
         try:
             self._retry("get_weights", lambda: self._client.download(base, session, into))
@@ -189,7 +204,7 @@ class Session:
         """Upload the weights of an update with their report. If the reply has an ``upload`` id, the report has to be submitted as well."""
         welcome, header = self.welcome, report.to_header()
         session, limit = welcome.session, self._body_limit if welcome.resumable_uploads else None
-        headers = {NEXT_HEADER: "1", **({REPORT_HEADER: header} if header else {})}
+        headers = {NEXT_HEADER: self._next_request().model_dump_json(exclude_none=True), **({REPORT_HEADER: header} if header else {})}
         headers |= {COMPRESSION_HEADER: compression} if compression else {}
         upload = OutgoingUpload(self._client, round_number, base_id, body, session, headers, limit)
 
@@ -210,12 +225,26 @@ class Session:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
         except HttpStatusError as error:
             raise self._refused(error, session) from error
-        self._given = {session: reply.task}
+        self._keep_next(session, reply)
         return reply
 
     def submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
-        """Report an uploaded update, or the result of an evaluation."""
-        return self._call(SubmitReply, "fedcore.submit", round_number, report.to_wire())
+        """Report an uploaded update, the result of an evaluation, or the answer to a step of secure aggregation."""
+        session = self.id
+        reply = self._call(SubmitReply, "fedcore.submit", round_number, {**report.to_wire(), "next": self._next_request().to_wire()})
+        self._keep_next(session, reply)
+        return reply
+
+    def _next_request(self) -> NextRequest:
+        if self._stopping.is_set():
+            return NextRequest(wait_seconds=0.0)
+        # The response comes before a heartbeat is due, see `HeartbeatThread`.
+        return NextRequest(wait_seconds=min(_NEXT_SECONDS, self.welcome.heartbeat_seconds / 4), model=True, kept=self.kept_version)
+
+    def _keep_next(self, session: str, reply: NextReply) -> None:
+        self._given = {session: reply}
+        if reply.weights:
+            self._observer.transferred("received", len(reply.weights))
 
     def leave(self, reason: str) -> None:
         """Tell the coordinator that this worker leaves the job.

@@ -28,6 +28,7 @@ class Versions:
         """Return a global model's file, which the caller may modify. Arguments and errors are those of `Session.download`."""
         file = self._derive(base) or self._session.download(base, buffer)
         self._kept = (base, bytes(file)) if self._session.welcome.steps else None
+        self._session.kept_version = None if self._kept is None else base.version
         return file
 
     def _derive(self, base: Base) -> bytearray | None:

@@ -335,7 +335,7 @@ class WorkerLoop:
             report = _without_free_text(report) if self._options.has_demands else report
             report = self._protection.withhold(self._policy.release(report, body, masked=self._protection.hides_metrics, **where))
             uploaded = None if body is None else self._session.upload(order.round, report.base, body, report, contribution.compression)
-        upload_seconds = time.monotonic() - began
+        upload_seconds = max(time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0)
         if uploaded is None or uploaded.upload:
             reply = self._session.submit(order.round, report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload}))
             result, reason = reply.result, reply.reason

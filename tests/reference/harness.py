@@ -47,7 +47,7 @@ from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
-from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX
+from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
 from fedcore.protocol.reasons import EndReason
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
@@ -305,8 +305,8 @@ class WorkerProcess:
                 return 204, None
             status, reply = await api.finish_upload(incoming, "")
             if reply.result == "accepted" and NEXT_HEADER in headers:
-                reply = reply.model_copy(update={"task": await api.next_task(session)})
-            return status, reply
+                reply = reply.model_copy(update=vars(await api.next_task(session, NextRequest.parse(headers[NEXT_HEADER]))))
+            return status, UploadReply.from_body(reply.to_body())
 
         status, reply = self._await(partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put)
         if status not in {201, 204, 409, 413, 422}:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.storage.spool import IncomingUpload
     from fedcore.protocol.events import Event
-    from fedcore.protocol.messages import TaskOrder, UploadReply
+    from fedcore.protocol.messages import NextReply, NextRequest, UploadReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +127,8 @@ class Application(Protocol):
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Return the status and response for an upload whose body is complete and has this checksum."""
 
-    async def next_task(self, session: str) -> TaskOrder | None:
-        """Return the next task of a worker whose update was accepted, if one becomes available shortly."""
+    async def next_task(self, session: str, request: NextRequest, waiting: Waiting) -> NextReply:
+        """Return the next task of a worker whose update was accepted, if there is one in time, and count the weights attached to it."""
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an upload. Return the response if its ``write`` has raised `BodyRefusedError`."""

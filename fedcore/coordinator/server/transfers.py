@@ -35,6 +35,7 @@ from fedcore.protocol.messages import (
     REPORT_HEADER,
     STEP_SUFFIX,
     SUM64_HEADER,
+    NextRequest,
     UploadReply,
 )
 from fedcore.tensors.validation import LONG_PIECE_BYTES, PIECE_BYTES
@@ -329,6 +330,7 @@ class ModelCache:
 
 T = TypeVar("T")
 _JSON = "application/json"
+_BINARY = "application/octet-stream"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 
 
@@ -365,10 +367,11 @@ class TransferEndpoint:
         if status == 204:
             await self._send_offset(connection, head, reply.bytes)
             return
-        if reply.result == "accepted" and NEXT_HEADER.lower() in head.headers:  # a long poll, which has no slot and is not timed
-            reply = reply.model_copy(update={"task": await self._app.next_task(session)})
-        body = reply.model_dump_json(exclude_none=True).encode()
-        await connection.answer(status, _JSON, body, keep_alive=head.keep_alive, pace=self._limits.pace)
+        asked = head.headers.get(NEXT_HEADER.lower())
+        if reply.result == "accepted" and asked is not None:  # a long poll, which has no slot and is not timed
+            reply = reply.model_copy(update=vars(await self._app.next_task(session, NextRequest.parse(asked), connection.watched)))
+        content_type = _BINARY if reply.attached else _JSON
+        await connection.answer(status, content_type, reply.to_body(), keep_alive=head.keep_alive, pace=self._limits.pace)
 
     async def offset(self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str) -> None:
         """Tell a worker where its upload continues. Raises the same errors as `upload`.
@@ -529,7 +532,7 @@ class TransferEndpoint:
         ranged = head.headers.get("range", "") if head.headers.get("if-range", tag) == tag else ""
         start, stop = _range(ranged, size)
         headers: dict[str, str | int] = {
-            "Content-Type": "application/octet-stream",
+            "Content-Type": _BINARY,
             "Content-Length": stop - start,
             "ETag": tag,
             "Accept-Ranges": "bytes",

@@ -91,7 +91,8 @@ class RpcEndpoint:
             raise RpcFaultError(FaultCode.BAD_REQUEST, problem)
         if call.method == "fedcore.weights":
             await _take(self._answers, slots, self._app.authenticate(params[0]))
-        value = await self._app.rpc(call.method, params, poll.waiting if call.method in _LONG_POLLS else connection.watched)
+        is_poll = call.method in _LONG_POLLS or (call.method == _SUBMIT and "next" in params[2])
+        value = await self._app.rpc(call.method, params, poll.waiting if is_poll else connection.watched)
         connection.known = True
         return value
 

@@ -1,0 +1,48 @@
+"""The number of requests in a round of a small model."""
+
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+
+from tests.reference.compare import check
+from tests.reference.harness import WorkerProcess
+from tests.reference.jobs import Faults, Scenario, expand
+
+SECURE = {"security.secureAggregation.mode": "required"}
+
+
+def count_requests(options, rounds):
+    """Run a job, compare it with the reference, and return its requests by kind, as a mean over the workers."""
+    spec, counts = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": rounds}, Counter()
+
+    def counting(name):
+        send = getattr(WorkerProcess, name)
+
+        def count(process, first, *rest, **more):
+            counts[first if name == "call" else name] += 1
+            return send(process, first, *rest, **more)
+
+        return patch.object(WorkerProcess, name, count)
+
+    with counting("call"), counting("download"), counting("upload_part"), counting("upload_offset"):
+        check(Scenario(0, spec, Faults(), {}))
+    return Counter({kind: count / spec["workers.replicas"] for kind, count in counts.items()})
+
+
+def requests_of_a_round(options):
+    return count_requests(options, 3) - count_requests(options, 2)
+
+
+@pytest.mark.parametrize("options", [{}, {"transport.download": "int8"}], ids=["weights", "deltas"])
+def test_a_round_takes_one_request(options):
+    assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
+
+
+def test_a_secure_round_takes_one_request_for_each_step():
+    assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 4, "upload_part": 1})
+
+
+def test_a_larger_model_is_downloaded():
+    with patch("fedcore.coordinator.attachments.MAX_ATTACHED_BYTES", 10):
+        assert requests_of_a_round({}) == pytest.approx({"upload_part": 1, "download": 1})
