@@ -55,11 +55,18 @@ class MemoryBudget:
         self._usual = np.maximum(_planes(self._base), np.repeat(usual, np.diff(self._ends, prepend=0)))
         sums = self._usual.size * _BLOCK_BYTES
         self._limit, self._total = (max(_MIN_BYTES, int(sums * share)) for share in (_SHARE_OF_ONE, _SHARE_OF_ALL))
+        self._judged: tuple[Checked, Exponents] | None = None
+        """The update that `refusal` has just seen, and the range of all updates with it."""
 
     def refusal(self, update: Checked) -> str | None:
         """Return why an update does not fit in the budget, or None."""
         exponents = self._joined(update)
-        together = self._more_planes(_union(self._all, exponents)).sum() * _BLOCK_BYTES
+        union = _union(self._all, exponents)
+        self._judged = update, union
+        widest = int((union[1] - union[0]).max(initial=0)) + _SAMPLES_BITS
+        if -(-widest // PLANE_BITS) * self._usual.size * _BLOCK_BYTES <= self._limit:  # enough to decide for a small model
+            return None
+        together = self._more_planes(union).sum() * _BLOCK_BYTES
         if together <= self._limit:
             return None
         planes = self._more_planes(_union(self._base, exponents))
@@ -74,7 +81,8 @@ class MemoryBudget:
 
     def add(self, update: Checked) -> None:
         """Count an update that was accepted."""
-        self._all = _union(self._all, self._joined(update))
+        judged, self._judged = self._judged, None
+        self._all = judged[1] if judged is not None and judged[0] is update else _union(self._all, self._joined(update))
 
     def _joined(self, checked: Checked) -> Exponents:
         """Return the exponents of all blocks, in the order of the global model."""

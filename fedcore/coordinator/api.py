@@ -92,12 +92,15 @@ class Api:
         self._contested: Counter[str] = Counter()
         """By site: registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key
-        self._attachments = Attachments(runtime.versions)
         self._challenger = Challenger(token_key) if token_key else None
 
     @cached_property
     def _code(self) -> CodeReports:
         return CodeReports(resumed=self._runtime.event_log.resume > 0)
+
+    @cached_property
+    def _attachments(self) -> Attachments:
+        return Attachments(self._runtime.versions)
 
     def check_token(self, token: str) -> bool:
         """Return whether this is a valid worker token."""
@@ -363,14 +366,13 @@ class Api:
             secrets.token_urlsafe(12), incoming.session, incoming.round, incoming.file, checked, incoming.size_bytes, runtime.now()
         )
         runtime.uploads.hold(upload)
-        reply = UploadReply(upload=upload.id, bytes=upload.size_bytes, sum64=sum64 or None)
         if incoming.report is None:
-            return 201, reply
+            return 201, UploadReply(upload=upload.id, bytes=upload.size_bytes, sum64=sum64 or None)
         try:
             answer = await self._report(upload.session, upload.round, incoming.report.model_copy(update={"upload": upload.id}))
         except RpcFaultError as fault:
             return 401, UploadReply(result=FaultCode(fault.code).name.lower(), reason=fault.message)
-        reply = reply.model_copy(update={"upload": "", "result": answer["result"], "reason": answer.get("reason", "")})
+        reply = UploadReply(bytes=upload.size_bytes, sum64=sum64 or None, result=answer.result, reason=answer.reason)
         return _STATUS[Result(reply.result)], reply
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting = nullcontext) -> NextReply:
@@ -408,7 +410,7 @@ class Api:
             if status != 201:
                 return SubmitReply(result=reply.result, reason=reply.reason).to_wire()
             report = report.model_copy(update={"upload": reply.upload})
-        return await self._report(session, round_number, report, waiting)
+        return (await self._report(session, round_number, report, waiting)).to_wire()
 
     async def _take_inline(self, session: str, round_number: int, base: str, body: bytes) -> tuple[int, UploadReply]:
         incoming = await self.begin_upload(session, round_number, base, len(body))
@@ -435,13 +437,17 @@ class Api:
             return refusal.status, refusal.reply
         return await self.finish_upload(incoming, "")
 
-    async def _report(self, session: str, round_number: int, report: UpdateReport, waiting: Waiting = nullcontext) -> dict[str, Any]:
+    async def _report(self, session: str, round_number: int, report: UpdateReport, waiting: Waiting = nullcontext) -> SubmitReply:
         upload = self._runtime.uploads.find(session, report.upload, round_number) if report.upload else None
         rejection, detail = self._check_report(report, upload, round_number)
         size = 0 if upload is None else upload.size_bytes
         received_at = None if upload is None else upload.received_at
         arguments = (round_number, report, size, rejection, detail, received_at)
-        return await self._ask(lambda ticket: msg.SubmitUpdate(session, ticket, *arguments), waiting)
+        reply = await self._runtime.call(lambda ticket: msg.SubmitUpdate(session, ticket, *arguments), waiting)
+        if isinstance(reply, msg.Fault):
+            raise RpcFaultError(reply.code, reply.message)
+        assert isinstance(reply, SubmitReply)
+        return reply
 
     def _check_report(self, report: UpdateReport, upload: Upload | None, round_number: int) -> tuple[Rejection | None, str]:
         """Run the checks that need both the body and the report, or return the failed check that the worker reported."""

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.driver import Driver
+    from fedcore.transforms.transform import Transform
 
 _MAX_MESSAGE_CHARS = 2000
 
@@ -120,6 +121,7 @@ class Runtime:
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
         self._trips: dict[str, tuple[float, int]] = {}
+        self._transforms = engine.spec, engine.spec.transforms
         self._initial: Upload | None = None
         self._broken = False
         self._end_recorded = False
@@ -146,13 +148,6 @@ class Runtime:
 
     async def call(self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext) -> msg.Reply:
         """Give the engine an input that it answers, now or later, and return the answer."""
-        reply = await self._call(make_input, waiting)
-        if self._end_committed is not None and not self._end_committed.done():
-            with waiting():
-                await asyncio.shield(self._end_committed)
-        return reply
-
-    async def _call(self, make_input: Callable[[int], msg.Input], waiting: Waiting) -> msg.Reply:
         self._tickets += 1
         ticket = self._tickets
         call: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
@@ -160,13 +155,16 @@ class Runtime:
         try:
             self.handle(make_input(ticket))
             if self._broken and not call.done():
-                return msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR))
-            if call.done():
-                return call.result()
-            with waiting():
-                return await call
+                call.set_result(msg.Fault(FaultCode.FINISHED, str(EndReason.INTERNAL_ERROR)))
+            if not call.done():
+                with waiting():
+                    await call
         finally:
             self._calls.pop(ticket, None)
+        if self._end_committed is not None and not self._end_committed.done():
+            with waiting():
+                await asyncio.shield(self._end_committed)
+        return call.result()
 
     def stop(self) -> None:
         """Wait for the checkpoint that is being written, and close all files."""
@@ -225,7 +223,7 @@ class Runtime:
             case msg.Merge(upload_id, worker, samples, index, late):
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index, late=late, transforms=make_transforms(self.engine.spec.transforms))
+                self.aggregator.merge(upload, worker, samples, index, late=late, transforms=self._make_transforms())
             case msg.HoldSum(state):
                 self._background(self._hold(state))
             case msg.ResumeSum(updates):
@@ -245,6 +243,11 @@ class Runtime:
                 self._write_result(effect)
             case msg.Shutdown():
                 self._finish()
+
+    def _make_transforms(self) -> list[Transform]:
+        if (spec := self.engine.spec) is not self._transforms[0]:
+            self._transforms = spec, spec.transforms
+        return make_transforms(self._transforms[1])
 
     def _write_result(self, end: msg.JobEnd) -> None:
         if self._result_writer is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import UpdateReport
 
 _TrainingAnswer: TypeAlias = UploadedAnswer | DeferredAnswer | InvalidAnswer | DeclinedAnswer
+_QUESTIONS = (msg.OfferUpload, msg.RequestTask, msg.SignOfLife)
+_ROUND_STAGES = (Stage.OPEN, Stage.SUMMING, Stage.CLOSING)
 
 
 class Dispatcher:
@@ -66,6 +69,10 @@ class Dispatcher:
         self._stopped: set[str] = set()
         """Sessions that have been told to stop."""
         self._shutdown_deadline: float | None = None
+        self._was_asked = False
+        """Whether the last input was only a question about a round. Most inputs are, and nothing follows from them."""
+        self._stage_deadline: float | None = None
+        """The time at which the stage next needs to advance, possibly infinite; None unless it is known since the last advance."""
         self.protocol = protocol
         self.features = (*features, protocol)
         self.sessions = Sessions(state, self.features)
@@ -80,6 +87,7 @@ class Dispatcher:
     def handle(self, event: msg.SharedInput, now: float) -> None:
         """Handle an input. Call `run` afterwards."""
         state = self._state
+        self._was_asked = isinstance(event, _QUESTIONS) and state.stage in _ROUND_STAGES
         match event:
             case msg.RegisterWorker():
                 state.answer(event.ticket, self.sessions.register(event, now))
@@ -120,11 +128,13 @@ class Dispatcher:
         ``advance`` is the owner's step. It makes at most one transition, and is repeated until nothing changes.
         """
         state, self._now = self._state, now
-        self._propagate(now)
+        changed = self._propagate(now)
         self.sessions.lose_silent(now)
         for _, kind, parked in self.sessions.polls.expired(now):
             state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT) if kind is PollKind.TASK else self._continue_reply(now))
-        while state.stage is not Stage.ENDED:
+        is_settled = not changed and self._is_settled(now)
+        self._was_asked, self._stage_deadline = False, self._stage_deadline if is_settled else None
+        while not is_settled and state.stage is not Stage.ENDED:
             advance(now)
             if not self._propagate(now):
                 break
@@ -134,6 +144,12 @@ class Dispatcher:
             state.emit(msg.Shutdown())
         effects, state.effects = state.effects, []
         return effects
+
+    def _is_settled(self, now: float) -> bool:
+        """Return whether neither the last input nor the time can have given the stage a reason to advance."""
+        if not self._was_asked or self._state.changed or self._stage_deadline is None or now >= self._stage_deadline:
+            return False
+        return all(isinstance(effect, msg.Answer) and isinstance(effect.reply, msg.UploadAnswer) for effect in self._state.effects)
 
     def advance(self, now: float) -> None:
         """Advance the startup, the initialization or the round. The owner advances `final`, because it needs the result."""
@@ -146,8 +162,15 @@ class Dispatcher:
 
     def next_deadline(self, *limits: float | None) -> float | None:
         """Return when the next `Tick` is needed, or None. ``limits`` are the times at which the owner would end the job."""
+        if self._stage_deadline is None:
+            self._stage_deadline = self._find_stage_deadline(limits)
+        expiry, timeout = self.sessions.polls.next_expiry(), self.sessions.next_timeout()
+        first = min(self._stage_deadline, math.inf if expiry is None else expiry, math.inf if timeout is None else timeout)
+        return None if first == math.inf else first
+
+    def _find_stage_deadline(self, limits: Sequence[float | None]) -> float:
         state = self._state
-        times = [self.sessions.polls.next_expiry(), self.sessions.next_timeout()]
+        times: list[float | None] = []
         if state.stage is Stage.ENDED:
             times.append(self._shutdown_deadline)
         elif state.pending_end is None:  # a pending end waits only for the global model that is being written
@@ -157,7 +180,7 @@ class Dispatcher:
             if state.round_open and state.round is not None and state.round.grace_at is not None:
                 waits.append(state.round.grace_at)
             times += [at for at in waits if at > self._now]
-        return min((at for at in times if at is not None), default=None)
+        return min((at for at in times if at is not None), default=math.inf)
 
     def _propagate(self, now: float) -> bool:
         """If the state has changed, end the job if that is due, and answer the affected long polls. Return whether it had changed."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
@@ -22,6 +23,7 @@ def current_time() -> datetime:
     return now.replace(microsecond=now.microsecond // 1000 * 1000)
 
 
+@lru_cache(maxsize=4)  # events come in bursts, and each is formatted for the log and for a table
 def format_time(moment: datetime) -> str:
     """Return a time in RFC 3339, UTC, to the millisecond."""
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -56,7 +58,7 @@ class Event(BaseModel):
 
     def to_line(self) -> bytes:
         """Return the event as a line of events.jsonl."""
-        return self.model_dump_json(exclude=self._unknown()).encode() + b"\n"
+        return self.__pydantic_serializer__.to_json(self, exclude=self._unknown() or None) + b"\n"
 
     def fields(self) -> dict[str, Any]:
         """Return the event's payload: all keys except time, seq, resume and event."""

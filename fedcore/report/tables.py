@@ -280,7 +280,7 @@ class Tables:
                     current.longest_train_s = max(current.longest_train_s or 0.0, event.train_s)
         else:
             self._current.counts[_COUNTED[event.result]] += 1
-        values = {column: getattr(event, column, None) for column in UPDATE_COLUMNS}
+        values = dict(zip(UPDATE_COLUMNS, map(vars(event).get, UPDATE_COLUMNS), strict=True))
         if event.result is not Result.REJECTED:
             self._update_columns.add(event.metrics, main=self._main_metric)
             self._update_columns.add(event.train_metrics or (), training=True)

@@ -107,7 +107,6 @@ class UpdateValidator:
         self._dtypes: list[Dtype] = []
         self._exponents: tuple[Exponents, ...] = ()
         self._index = -1
-        self._max_exponent = NO_EXPONENT
         self._left = 0
         """Bytes of the tensor at ``_index`` that have not arrived."""
         self._split = bytearray()
@@ -189,7 +188,6 @@ class UpdateValidator:
                     self._rejected = self._wrong_length(max(self._received, self._size_bytes or 0), self._layout)
                     return
                 self._left = self._layout.tensors[self._index].nbytes
-                self._max_exponent = self._find_max_exponent()
                 continue
             part = view[: self._left]
             view = view[len(part) :]
@@ -219,13 +217,13 @@ class UpdateValidator:
             return
         dtype = self._dtypes[self._index]
         raw = np.frombuffer(values, dtype.unsigned)
-        high = dtype.include(raw, first, self._exponents[self._index])[1].max()
+        high = int(dtype.include(raw, first, self._exponents[self._index])[1].max())
         if dtype.kind is DtypeKind.BOOL and high > 1:
             self._reject(Rejection.OUT_OF_RANGE, f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1")
         elif dtype.kind is DtypeKind.FLOAT:
             if high == NO_EXPONENT and not self._any_values:
                 self._check_constants(raw, first)
-            elif high > self._max_exponent:
+            elif high > MAX_GROWTH_BITS and high > self._find_max_exponent():
                 self._reject(
                     Rejection.OUT_OF_RANGE,
                     f"has a value above 1e{int((high - 1) * math.log10(2))}, far from the global model; has training diverged?",

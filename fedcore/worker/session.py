@@ -386,7 +386,17 @@ class Session:
             return answer
 
         try:
-            return self._retrying(observed_attempt)
+            return observed_attempt()  # most succeed, and setting up the retries takes as long as a small request
+        except TransientError as error:
+            failures = [error]
+
+        def next_attempt() -> T:
+            if failures:
+                raise failures.pop()
+            return observed_attempt()
+
+        try:
+            return self._retrying(next_attempt)
         except TransientError as error:
             if self._stopping.is_set():
                 raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error

@@ -10,12 +10,13 @@ import json
 import mmap
 import uuid
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.files.sync import write_atomically
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
     from threading import Event
 
@@ -55,6 +56,11 @@ class StallRecord(NamedTuple):
         while record.kills and record.limit(stall_seconds) / 2 > _MARGIN * silence:
             record = record._replace(kills=record.kills - 1)
         return record
+
+
+@lru_cache(maxsize=1)  # they rarely change
+def _parse_records(text: bytes) -> Mapping[str, StallRecord]:
+    return {name: StallRecord(*values) for name, values in json.loads(text or b"{}").items()}
 
 
 class _Shared(ctypes.Structure):
@@ -98,11 +104,12 @@ class StallTimer:
             self._saved = self._shared.records = json.dumps(records).encode()
 
     @property
-    def _records(self) -> dict[str, StallRecord]:
-        return {name: StallRecord(*values) for name, values in json.loads(self._shared.records or b"{}").items()}
+    def _records(self) -> Mapping[str, StallRecord]:
+        return _parse_records(self._shared.records)
 
     def _keep(self, action: str, record: StallRecord) -> None:
-        self._shared.records = json.dumps({**self._records, action: record}).encode()
+        if self._records.get(action) != record:
+            self._shared.records = json.dumps({**self._records, action: record}).encode()
 
     # -- in the worker ---------------------------------------------------------------------------------------------------------------------
 

@@ -277,7 +277,7 @@ def draw(seed):
     relays = {generator.randrange(job.clients): 2} if allows_relays and generator.random() < 0.2 else {}
     faults = Faults()
     if generator.random() < 0.6:
-        requests = (spec["workers.replicas"] + sum(relays.values())) * (4 + job.rounds * (10 if job.secure else 3))
+        requests = (spec["workers.replicas"] + sum(relays.values())) * (3 + job.rounds * (5 if job.secure else 1))
         for kind in (faults.lost_requests, faults.lost_replies, faults.worker_crashes, faults.coordinator_crashes):
             kind.update(generator.randrange(requests) for _ in range(generator.choice([0, 0, 1, 2])))
         for _ in range(generator.choice([0, 1, 2]) + 2 * spec.get("quorum.lateRounds", 0)):

@@ -51,6 +51,9 @@ class ClientConnection:
         self._fd = sock.fileno()  # given a socket, the loop would format both addresses at each registration
         self._buffer = b""
         self._ended = False
+        self._on_readable: Callable[[], object] | None = None
+        self._is_registered = False
+        """Whether the event loop watches the socket. It keeps doing so between waits, because registering costs more than a small read."""
 
     async def secure(self, context: ssl.SSLContext, deadline: float) -> bool:
         """Do the TLS handshake. Return False if the client sends nothing.
@@ -163,7 +166,7 @@ class ClientConnection:
             try:
                 data = self.sock.recv(READ_BYTES)
             except ssl.SSLWantWriteError:  # rare; stop watching, because waiting here would be a busy loop
-                self._loop.remove_reader(self._fd)
+                self._on_readable = None
                 return
             except _WOULD_BLOCK:
                 return
@@ -171,18 +174,31 @@ class ClientConnection:
                 clear_tls_errors(self.sock)
                 data = b""
             if not data:
-                self._loop.remove_reader(self._fd)
+                self._on_readable = None
                 task.cancel("the client has disconnected")
                 return
             self._buffer += data
             if len(self._buffer) >= READ_BYTES:
-                self._loop.remove_reader(self._fd)
+                self._on_readable = None
 
-        self._loop.add_reader(self._fd, readable)
+        self._when_readable(readable)
         try:
             yield
         finally:
+            self._on_readable = None
+
+    def _when_readable(self, callback: Callable[[], object]) -> None:
+        self._on_readable = callback
+        if not self._is_registered:
+            self._loop.add_reader(self._fd, self._readable)
+            self._is_registered = True
+
+    def _readable(self) -> None:
+        if self._on_readable is not None:
+            self._on_readable()
+        else:  # nobody waits for these bytes, or a thread reads them
             self._loop.remove_reader(self._fd)
+            self._is_registered = False
 
     async def linger(self, limits: Limits) -> None:
         """Read and discard what the client still sends, within limits.
@@ -228,14 +244,20 @@ class ClientConnection:
     async def _ready(self, deadline: float, *, write: bool) -> None:
         """Wait until the socket can be read or written."""
         future: asyncio.Future[bool] = self._loop.create_future()
-        (self._loop.add_writer if write else self._loop.add_reader)(self._fd, _settle, future, True)
+        if write:
+            self._loop.add_writer(self._fd, _settle, future, True)
+        else:
+            self._when_readable(lambda: _settle(future, value=True))
         timer = self._loop.call_at(deadline, _settle, future, False)
         try:
             if not await future:
                 raise StalledError("no progress before the deadline")
         finally:
             timer.cancel()
-            (self._loop.remove_writer if write else self._loop.remove_reader)(self._fd)
+            if write:
+                self._loop.remove_writer(self._fd)
+            else:
+                self._on_readable = None
 
 
 def clear_tls_errors(sock: socket.socket) -> None:

@@ -324,12 +324,12 @@ class CheckpointStore:
 
     def _prune(self, newest: int) -> None:
         # JSON files first, so that a crash in between leaves none without its weights.
-        for path in sorted(self._folder.iterdir(), key=lambda path: (path.suffix, path.stem)):
-            if path.stem.isdigit() and int(path.stem) <= newest - self._keep:
-                if path.suffix == ".safetensors":
-                    path.replace(self._spare)
-                else:
-                    path.unlink()
+        names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - paths take several times as long
+        for kind, number in sorted((kind, number) for number, _, kind in names if number.isdigit() and int(number) <= newest - self._keep):
+            if kind == "safetensors":
+                (self._folder / f"{number}.{kind}").replace(self._spare)
+            elif kind and "." not in kind:
+                (self._folder / f"{number}.{kind}").unlink()
 
     def _empty_file(self, part: Path) -> io.FileIO:
         """Open a file to write from its start. It may be longer than the new content: truncate it afterwards."""
@@ -350,7 +350,11 @@ class CheckpointStore:
     def _sync(self, *calls: Callable[[], None]) -> None:
         """Run the calls concurrently, so that the disk can batch them."""
         began = time.monotonic()
-        wait_all([self._syncing.submit(call) for call in calls])
+        others = [self._syncing.submit(call) for call in calls[1:]]
+        try:
+            calls[0]()
+        finally:
+            wait_all(others)
         self.waited_s += time.monotonic() - began
 
 
