@@ -14,7 +14,7 @@ import contextlib
 import functools
 import socket
 import ssl
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from fedcore.coordinator.errors import IncompleteBodyError, NotTlsError, SlowReaderError, StalledError
 from fedcore.coordinator.server.request import response_head
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.limits import Limits, MinimumRate
 
 
+T = TypeVar("T")
 READ_BYTES = 64 * 1024
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 TLS_HANDSHAKE = b"\x16"
@@ -104,9 +105,17 @@ class ClientConnection:
         """
         if self._buffer:
             return self.take(max_bytes)
-        return await self._read(functools.partial(self.sock.recv, min(max_bytes, READ_BYTES)), deadline)
+        return await self._read(functools.partial(self.sock.recv, min(max_bytes, READ_BYTES)), deadline) or b""
 
-    async def _read(self, receive: Callable[[], bytes], deadline: float) -> bytes:
+    async def read_into(self, buffer: memoryview, deadline: float) -> int:
+        """Read like `read`, into a buffer, and return the number of bytes."""
+        if not self._buffer:
+            return await self._read(functools.partial(self.sock.recv_into, buffer), deadline) or 0
+        data = self.take(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    async def _read(self, receive: Callable[[], T], deadline: float) -> T | None:
         while True:
             try:
                 return receive()
@@ -114,7 +123,7 @@ class ClientConnection:
                 await self._ready(deadline, write=_wants_write(blocked, default=False))
             except OSError:
                 clear_tls_errors(self.sock)
-                return b""
+                return None
 
     def take(self, max_bytes: int) -> bytes:
         """Return up to ``max_bytes`` bytes from the read-ahead buffer."""

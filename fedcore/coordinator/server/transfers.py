@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import re
 import socket
@@ -329,6 +330,8 @@ class ModelCache:
 
 
 T = TypeVar("T")
+_parse_next = functools.lru_cache(maxsize=16)(NextRequest.parse)
+"""Workers send the same few values."""
 _JSON = "application/json"
 _BINARY = "application/octet-stream"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
@@ -369,7 +372,7 @@ class TransferEndpoint:
             return
         asked = head.headers.get(NEXT_HEADER.lower())
         if reply.result == "accepted" and asked is not None:  # a long poll, which has no slot and is not timed
-            reply = reply.model_copy(update=vars(await self._app.next_task(session, NextRequest.parse(asked), connection.watched)))
+            reply = reply.model_copy(update=vars(await self._app.next_task(session, _parse_next(asked), connection.watched)))
         content_type = _BINARY if reply.attached else _JSON
         await connection.answer(status, content_type, reply.to_body(), keep_alive=head.keep_alive, pace=self._limits.pace)
 
@@ -494,20 +497,20 @@ class TransferEndpoint:
         """Receive a short body without a thread."""
         clock = asyncio.get_running_loop().time
         started = heard = clock()
-        body = bytearray()
+        body, filled = sink.incoming.room(length) or memoryview(bytearray(length)), 0
         try:
-            while len(body) < length:
-                data = await connection.read(length - len(body), self._limits.pace.deadline(started, len(body)))
-                if not data:
-                    raise IncompleteBodyError(f"the body ended after {len(body)} of {length} bytes")  # noqa: TRY301
-                body += data
+            while filled < length:
+                count = await connection.read_into(body[filled:], self._limits.pace.deadline(started, filled))
+                if not count:
+                    raise IncompleteBodyError(f"the body ended after {filled} of {length} bytes")  # noqa: TRY301
+                filled += count
                 if clock() - heard >= _HEARD_SECONDS:
                     heard = clock()
                     self._app.heard(session)
         except (IncompleteBodyError, StalledError):
-            sink.salvage(memoryview(body))
+            sink.salvage(body[:filled])
             raise
-        sink.write(memoryview(body))
+        sink.write(body)
 
     async def _get(self, connection: ClientConnection, head: RequestHead, version: int) -> int:
         session, worker = self._session(connection, head)
