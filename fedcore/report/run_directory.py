@@ -334,9 +334,9 @@ class TableFiles:
             self._files[table].flush()
             self._paths[table] = self._paths[table].replace(path)
 
-    def feed(self, event: Event) -> list[TableRow]:
-        """Append the rows that this event completes, and return them."""
-        rows = self._tables.feed(event)
+    def feed(self, *events: Event) -> list[TableRow]:
+        """Append the rows that these events complete, and return them."""
+        rows = [row for event in events for row in self._tables.feed(event)]
         self._write(rows)
         for table in {row.table for row in rows}:
             self._files[table].flush()

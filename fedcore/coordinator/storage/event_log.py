@@ -68,6 +68,7 @@ class EventLog:
         self._path = path = run_dir / EVENTS
         self._mirror = mirror
         self._unmirrored = b""
+        self._unfollowed: list[Event] = []
         self._clock_offset: float | None = None
         self.watcher: Callable[[Event], None] | None = None
         self.on_round: Callable[[Mapping[str, Any]], None] | None = None
@@ -89,7 +90,8 @@ class EventLog:
         """Append an event and return it with its time and number.
 
         ``resume`` and ``time`` are given only for events that the previous coordinator could not write because of a crash. With
-        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several.
+        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several, and the events that come once
+        per worker and round wait for the next `follow`.
 
         Raises
         ------
@@ -102,21 +104,36 @@ class EventLog:
         line = event.to_line()
         self._write(line)
         self._seq += 1
-        rows = self._tables.feed(event)
-        if self.watcher is not None:
-            self.watcher(event)
-        if self.on_round is not None:
-            for row in rows:
-                if row.table == "rounds":
-                    self.on_round(row.values)
+        is_routine = isinstance(event, TaskSent) or (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED)
+        self._unfollowed.append(event)
+        if not (more and is_routine):
+            self.follow()
         if len(self._unmirrored) + len(line) > select.PIPE_BUF:  # pipe writes up to this size are atomic
             self.mirror()
         self._unmirrored += line
         if not more:
             self.mirror()
-        if not isinstance(event, _NOT_LOGGED) and not (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED):
+        if not (is_routine or isinstance(event, _NOT_LOGGED)):
             log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
         return event
+
+    def follow(self) -> None:
+        """Pass the new events to the tables and the watchers.
+
+        Raises
+        ------
+        OSError
+            A table cannot be written.
+        """
+        events, self._unfollowed = self._unfollowed, []
+        rows = self._tables.feed(*events)
+        if self.watcher is not None:
+            for event in events:
+                self.watcher(event)
+        if self.on_round is not None:
+            for row in rows:
+                if row.table == "rounds":
+                    self.on_round(row.values)
 
     def _read_clock(self) -> datetime:
         """Return the time of the next event. If the clock has jumped since the last one, log that first."""
@@ -133,8 +150,10 @@ class EventLog:
 
     def close(self) -> None:
         """Close the files. If the disk is full, the tables are written again at the next start."""
+        self.mirror()
         try:
-            self._tables.close()
+            with self._tables:
+                self.follow()
         except OSError as error:
             log_event("tables_incomplete", error=str(error))
         self._file.close()
