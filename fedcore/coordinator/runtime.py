@@ -114,7 +114,7 @@ class Runtime:
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         self._tickets = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._publishing: asyncio.Handle | None = None
+        self._following: asyncio.Handle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         opened = deque(event_log.past(RoundOpened), maxlen=1)
         self._opened_at: dict[int, datetime] = {event.round: event.time for event in opened if isinstance(event, RoundOpened)}
@@ -171,7 +171,7 @@ class Runtime:
         """Wait for the checkpoint that is being written, and close all files."""
         for task in self._tasks:  # a step of a strategy is interrupted, and that is not its failure
             task.cancel()
-        for handle in (self._timer, self._publishing):
+        for handle in (self._timer, self._following):
             if handle is not None:
                 handle.cancel()
         self.aggregator.shut()
@@ -208,16 +208,15 @@ class Runtime:
                 self._apply(effect)
             except Exception as error:  # noqa: BLE001 - as in `handle`
                 self._break(error)
-        try:
-            self._arm()
-        except Exception as error:  # noqa: BLE001 - as in `handle`
-            self._break(error)
+        if self._following is None:
+            self._following = asyncio.get_running_loop().call_soon(self._follow_up)
 
-    def _publish(self) -> None:
-        """Pass on the events of all requests that have arrived together. That is cheaper than one by one."""
-        self._publishing = None
+    def _follow_up(self) -> None:
+        """Set the timer and pass on the events, once for all inputs that have arrived together."""
+        self._following = None
         self.event_log.mirror()
         try:
+            self._arm()
             self.event_log.follow()
         except OSError as error:
             if self.engine.end is None:
@@ -351,8 +350,6 @@ class Runtime:
                     self._trips[event.worker] = (event.round_trip_s, event.round)
             case _:
                 pass
-        if self._publishing is None:
-            self._publishing = asyncio.get_running_loop().call_soon(self._publish)
         try:
             written = self.event_log.append(event, more=not self._broken)
         except OSError as error:

@@ -33,6 +33,12 @@ def test_round(tls):
 
 
 @pytest.mark.long
+def test_a_secure_round_over_slow_links_takes_a_round_trip_for_each_step():
+    found = bench("latency", ROOT, "--workers", 3, "--round-trip-ms", 20, "--rounds", 2, "--pairs", 1)
+    assert min(found["round_s"], found["other_s"]) >= 5 * 0.02
+    assert found["ratio"] > 0
+
+
 def test_against_another_checkout():
     found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--pairs", 2)
     assert 0 < found["cpu_ratio_min"] <= found["cpu_ratio"] <= found["cpu_ratio_max"]
