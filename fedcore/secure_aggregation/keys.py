@@ -5,7 +5,8 @@ Each secret is an X25519 private key. Its public key verifies that the other mem
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
@@ -24,11 +25,13 @@ def derive(secret: bytes, purpose: str, size: int = KEY_BYTES) -> bytes:
     return HKDF(SHA256(), size, None, f"fedcore {purpose}".encode()).derive(secret)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Secret:
     """An X25519 private key, as 32 bytes."""
 
     raw: bytes
+    _exchanged: dict[str, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The shared secrets by the other's public key. Several steps of a sum derive keys from the same one."""
 
     @classmethod
     def from_root(cls, root: bytes, purpose: str) -> Secret:
@@ -48,10 +51,14 @@ class Secret:
         """The secret as a field element. Two of the 2**251 keys do not fit, which is negligible."""
         return int.from_bytes(self.raw, "little") % PRIME
 
+    @cached_property
+    def _key(self) -> X25519PrivateKey:
+        return X25519PrivateKey.from_private_bytes(self.raw)
+
     @property
     def public(self) -> str:
         """The public key in hex."""
-        return X25519PrivateKey.from_private_bytes(self.raw).public_key().public_bytes_raw().hex()
+        return self._key.public_key().public_bytes_raw().hex()
 
     def derive(self, purpose: str) -> bytes:
         """Return a key that only this member knows."""
@@ -65,9 +72,9 @@ class Secret:
         ValueError
             The public key is a low-order point, which gives everybody the same shared secret.
         """
-        return derive(
-            X25519PrivateKey.from_private_bytes(self.raw).exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(other))), purpose
-        )
+        if other not in self._exchanged:
+            self._exchanged[other] = self._key.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(other)))
+        return derive(self._exchanged[other], purpose)
 
 
 def is_weak(public: str) -> bool:

@@ -135,6 +135,8 @@ class Member:
         self._history = history
         self._offered: KeyOffer | None = None
         """The latest keys, if this process has generated them."""
+        self._secrets: tuple[str, dict[str, Secret]] = "", {}
+        """A root, and the secrets that were derived from it, by purpose."""
 
     def _keep(self, **changes: object) -> None:
         self._state = self._state.model_copy(update=changes)
@@ -379,7 +381,12 @@ class Member:
         return derive(bytes.fromhex(self._state.root), "salt") + pack_exponents(self._state.exponents or ())
 
     def _secret(self, purpose: str) -> Secret:
-        return Secret.from_root(bytes.fromhex(self._state.root), purpose)
+        if self._secrets[0] != self._state.root:
+            self._secrets = self._state.root, {}
+        root, secrets = self._secrets
+        if purpose not in secrets:
+            secrets[purpose] = Secret.from_root(bytes.fromhex(root), purpose)
+        return secrets[purpose]
 
     def _make_offer(self) -> KeyOffer:
         assert self._state.context is not None

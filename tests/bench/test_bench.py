@@ -39,6 +39,7 @@ def test_a_secure_round_over_slow_links_takes_a_round_trip_for_each_step():
     assert found["ratio"] > 0
 
 
+@pytest.mark.long
 def test_against_another_checkout():
     found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--pairs", 2)
     assert 0 < found["cpu_ratio_min"] <= found["cpu_ratio"] <= found["cpu_ratio_max"]
