@@ -78,8 +78,7 @@ def check(scenario):
     for number, event in closed.items():  # with client-level privacy, each upload counts as one sample
         assert event["samples"] == (event["accepted"] if job.client_private else expected.rounds[number].samples)
     # A client is told that its late update has counted before that is durable.
-    revoked = {(int(event["worker"].removeprefix("worker-")), event["round"]) for event in record.events if "counts_in" in event}
-    revoked -= {(index, number) for number, indexes in timing.late.items() for index in indexes}
+    revoked = record.late - {(index, number) for number, indexes in timing.late.items() for index in indexes}
     # Noisy metrics are released once for each global model, so they may come from a client state that was revoked afterwards.
     if not (revoked and job.private and "personal" in job.parameters["traits"]):
         check_metrics(scenario, job, record, closed, expected)

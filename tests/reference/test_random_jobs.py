@@ -35,7 +35,7 @@ def test_the_short_run_finds_a_former_bug(bug):
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():
     options = {"security.secureAggregation.mode": "required", "evaluation.metric": "loss", "evaluation.target": 1e9}
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
-    for request in range(38, 46):
+    for request in range(25, 32):
         check(Scenario(0, spec, Faults(coordinator_crashes={request}), {}))
 
 
