@@ -13,12 +13,15 @@ from collections import Counter
 from functools import lru_cache, reduce
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.privacy.errors import AccountingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from numpy.typing import NDArray
 
 _MIN_NOISE, _MAX_NOISE = 0.5, 4096.0
 """Range of the noise multiplier. Below it, the accountant's time and memory grow quickly."""
@@ -98,8 +101,40 @@ def calibrate_noise(sampling_rate: float, steps: int, epsilon: float, delta: flo
 
 @lru_cache(maxsize=32)
 def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
+    """Return what ``from_gaussian_mechanism`` of dp-accounting does, which spends seconds in a Python loop over the grid."""
     try:
-        from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
+        from dp_accounting.pld.pld_pmf import create_pmf_pessimistic_connect_dots_fixed_gap
+        from dp_accounting.pld.privacy_loss_distribution import PrivacyLossDistribution
+        from dp_accounting.pld.privacy_loss_mechanism import AdjacencyType, GaussianPrivacyLoss
     except ImportError as error:
         raise AccountingError("differential privacy needs dp-accounting; run pip install '.[privacy]' in the FedCore checkout") from error
-    return from_gaussian_mechanism(noise_multiplier, sampling_prob=sampling_rate, value_discretization_interval=grid)
+
+    def distribution(adjacency: Any) -> Any:
+        bounds = GaussianPrivacyLoss(noise_multiplier, sampling_prob=sampling_rate, adjacency_type=adjacency).connect_dots_bounds()
+        first, last = math.floor(bounds.epsilon_lower / grid), math.ceil(bounds.epsilon_upper / grid)
+        deltas = _deltas(np.arange(first, last + 1) * grid, sampling_rate, noise_multiplier, remove=adjacency == AdjacencyType.REMOVE)
+        # A sparse distribution would compute size ** steps as an integer when it is composed.
+        return create_pmf_pessimistic_connect_dots_fixed_gap(grid, first, last, deltas).to_dense_pmf()
+
+    return PrivacyLossDistribution(distribution(AdjacencyType.REMOVE), distribution(AdjacencyType.ADD) if sampling_rate < 1 else None)
+
+
+def _deltas(epsilons: NDArray[np.float64], rate: float, noise: float, *, remove: bool) -> NDArray[np.float64]:
+    """Return the delta of one step at each epsilon, if a unit is removed from the dataset or added to it.
+
+    The outputs are N(0) without the unit, and (1 - rate) N(0) + rate N(1) with it. Collecting terms turns the hockey-stick divergence into
+    the integral of the positive part of ``first`` N(1) - ``second`` N(0), or its mirror image: Balle and Wang 2018, arXiv:1805.06530.
+    """
+    from scipy.special import ndtr
+
+    growth = np.exp(epsilons)
+    if rate == 1:
+        first, second = np.ones_like(growth), growth
+    elif remove:
+        first, second = np.full_like(growth, rate), np.expm1(epsilons) + rate
+    else:
+        first, second = -np.expm1(epsilons + math.log1p(-rate)), rate * growth
+    with np.errstate(divide="ignore", invalid="ignore"):
+        cutoff = noise * np.log(first / second)
+    deltas = first * ndtr(cutoff + 0.5 / noise) - second * ndtr(cutoff - 0.5 / noise)
+    return np.where((first > 0) & (second > 0), deltas, first - second).clip(0, 1)

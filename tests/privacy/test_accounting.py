@@ -5,8 +5,10 @@ from statistics import NormalDist
 
 import numpy as np
 import pytest
+from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
 
 from bench.privacy import AUDITS, measure_audit, opacus_epsilon
+from fedcore.privacy import accounting
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.errors import AccountingError
 
@@ -51,3 +53,22 @@ def test_a_planted_record_or_patient_is_found_only_without_noise(audit, epsilon,
     assert found[f"{audit}_lower_bound"] < found["epsilon"] < found[f"{audit}_control_lower_bound"]
     if audit == "patient":
         assert found["epsilon"] < found["patient_record_unit_lower_bound"]
+
+
+@pytest.mark.parametrize(
+    ("rate", "noise", "number", "grid"),
+    [
+        (1.0, 3.0, 1, 1e-3),
+        (0.999, 2.0, 3, 1e-3),
+        (0.1, 0.8, 100, 1e-3),
+        (0.001, 4.0, 10_000, 1e-4),
+        pytest.param(0.000256, 0.5, 39_062, 1e-4, marks=pytest.mark.long),
+        pytest.param(1e-5, 0.6, 10**6, 1e-4, marks=pytest.mark.long),
+    ],
+)
+def test_the_loss_of_a_step_is_that_of_dp_accounting(rate, noise, number, grid):
+    theirs = from_gaussian_mechanism(noise, sampling_prob=rate, value_discretization_interval=grid)
+    ours = accounting._loss_of_one_step(rate, noise, grid)
+    for side in ("_pmf_remove", "_pmf_add"):
+        found, expected = (getattr(one, side).self_compose(number).get_epsilon_for_delta(1e-6) for one in (ours, theirs))
+        assert found == pytest.approx(expected, rel=1e-4)
