@@ -39,11 +39,14 @@ _ARITHMETIC_SHARE = 2.0**-11
 """Allowance for the rounding errors of clipping and summing in float64, relative to the clipping norm.
 
 A sum of n terms is off by less than n^2 * 2^-53 clipping norms, so this covers two neighboring sums of a million terms each.
+That leaves another 2^-14 clipping norms for each sum, which ghost clipping uses for terms that cancel within a gradient.
 """
 _WIDTH = 0.875
 """Half the width of the rectangle that the sampler draws from. It must be at least sqrt(2 / e) = 0.858."""
 _BLOCK = 8192
 """Number of candidates drawn at once, so that all temporary arrays fit into the processor's cache."""
+_VALUES_AT_ONCE = 2**16
+"""Number of values that get their noise at once, for the same reason."""
 
 
 def secure_bytes(count: int) -> bytes:
@@ -93,14 +96,22 @@ def add_noise(
         ``total`` is not float64, is not finite, or has more than ``size`` values.
     """
     size = total.size if size is None else size
-    if total.dtype != np.float64 or total.size > size or not np.isfinite(total).all():
-        raise ValueError(f"the sum must consist of at most {size} finite float64 values")
+    refusal = f"the sum must consist of at most {size} finite float64 values"
+    if total.dtype != np.float64 or total.size > size:
+        raise ValueError(refusal)
     spacing = lattice_spacing(clip, size)
-    points = np.rint(total.reshape(-1) / spacing)
-    # Integer noise has no negative zero, so the sum has none either: its sign would be that of the unrounded value.
-    points += rounded_gaussian(noise_multiplier * sensitivity(clip, size) / spacing, total.size, source)
-    points *= spacing
-    return points.reshape(total.shape)
+    scale = noise_multiplier * sensitivity(clip, size) / spacing
+    values, result = total.reshape(-1), np.empty(total.size)
+    for start in range(0, total.size, _VALUES_AT_ONCE):
+        points = result[start : start + _VALUES_AT_ONCE]
+        np.multiply(values[start : start + _VALUES_AT_ONCE], 1 / spacing, out=points)  # exact, because it is a power of two
+        if not np.isfinite(points).all():
+            raise ValueError(refusal)
+        np.rint(points, out=points)
+        # Integer noise has no negative zero, so the sum has none either: its sign would be that of the unrounded value.
+        points += rounded_gaussian(scale, len(points), source) if scale else 0
+        points *= spacing
+    return result.reshape(total.shape)
 
 
 def rounded_gaussian(scale: float, count: int, source: RandomBytes = secure_bytes) -> NDArray[np.int64]:

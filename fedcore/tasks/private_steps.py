@@ -13,11 +13,13 @@ from __future__ import annotations
 import math
 import os
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedcore.tasks.errors import NotPrivateError
+from fedcore.tasks.poisson_sampling import poisson_sample
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -85,10 +87,9 @@ class PrivateSteps:
             raise NotPrivateError(
                 "work.private already covers all epochs, and no further steps are charged to the privacy budget; iterate over it once"
             )
-        units = self.samples if self.patients is None else int(self.patients.max()) + 1
+        draw = partial(poisson_sample, self.samples) if self.patients is None else _patient_sampler(self.patients)
         while self._drawn < self.steps:
-            sampled = np.frombuffer(self.source(8 * units), "<u8") >> np.uint64(11) < int(self.sampling_rate * 2**53)
-            self._batch = np.flatnonzero(sampled if self.patients is None else sampled[self.patients])
+            self._batch = draw(self.sampling_rate, self.source)
             self._drawn += 1
             yield self._batch
 
@@ -162,23 +163,45 @@ class PrivateSteps:
         """
         if not isinstance(total, dict):
             return self.noisy_mean({"": total})[""]
-        if self._released >= self._drawn:
-            raise NotPrivateError("only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, as a dict")
         arrays = [np.asarray(array) for array in total.values()]
         if not all(array.dtype == np.float64 and np.isfinite(array).all() for array in arrays):
             raise NotPrivateError("noisy_mean needs a finite sum that was computed in float64; use clipped_sum")
+        means = self.flat_noisy_mean(np.concatenate([*(array.ravel() for array in arrays), [0.0]]), np.float64)
+        parts = np.split(means, np.cumsum([array.size for array in arrays])[:-1])
+        return {name: part.reshape(array.shape) for name, part, array in zip(total, parts, arrays, strict=True)}
+
+    def flat_noisy_mean(self, total: NDArray[np.float64], dtype: type[np.floating[Any]]) -> NDArray[Any]:
+        """Do what `noisy_mean` does without copying the sum, and return an array of shape (values,) and the given dtype.
+
+        ``total`` is a finite float64 array of shape (values + 1,): the sum of all tensors, and a spare value that is overwritten.
+        """
+        if self._released >= self._drawn:
+            raise NotPrivateError("only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, as a dict")
         # A skipped record contributes `clip` to one more value instead of a gradient, so counting it costs no privacy budget.
-        skipped = self.clip * self._shares[sorted(self._skipped)].sum(keepdims=True)
+        total[-1] = self.clip * self._shares[sorted(self._skipped)].sum()
         self._skipped.clear()
         self._released += 1
-        noisy = self.mechanism(np.concatenate([*(array.ravel() for array in arrays), skipped]), self.clip, self.noise_multiplier)
+        noisy = self.mechanism(total, self.clip, self.noise_multiplier)
         self._noisy_skipped += noisy[-1] / self.clip
         if self._released == self.steps:
             self._check_skipped()
-        parts = np.split(noisy[:-1] / self.batch_size, np.cumsum([array.size for array in arrays])[:-1])
-        return {name: part.reshape(array.shape) for name, part, array in zip(total, parts, arrays, strict=True)}
+        with np.errstate(over="ignore"):
+            return np.divide(noisy[:-1], self.batch_size, out=np.empty(len(noisy) - 1, dtype))
 
     def _check_skipped(self) -> None:
         """Fail a round that has learned from less than half of its data. The decision uses only the noisy count."""
         if self._noisy_skipped > max(self.steps * self.batch_size / 2, _ALARM_DEVIATIONS * self.noise_multiplier * math.sqrt(self.steps)):
             raise NotPrivateError("most records raise an error or have a non-finite gradient; the worker's log has the first error, if any")
+
+
+def _patient_sampler(patients: NDArray[np.intp]) -> Callable[[float, Callable[[int], bytes]], NDArray[np.int64]]:
+    """Return a function like `poisson_sample` that draws patients, and returns all their records."""
+    records, counts = np.argsort(patients, kind="stable"), np.bincount(patients)
+    ends = np.cumsum(counts)
+
+    def draw(rate: float, source: Callable[[int], bytes]) -> NDArray[np.int64]:
+        drawn = poisson_sample(len(counts), rate, source)
+        sizes = counts[drawn]
+        return np.sort(records[np.repeat(ends[drawn] - np.cumsum(sizes), sizes) + np.arange(sizes.sum())])
+
+    return draw

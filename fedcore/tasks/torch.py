@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import cache, partial
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
@@ -370,8 +370,8 @@ class TorchTask:
         with _unchanged(module, trainable=True):
             # With a collate_fn, padding to the longest record would let one record change the others.
             maximum = gradients.max_microbatch_size() if self._collate is None else 1
-        batches = [[indices[start : start + maximum] for start in range(0, len(indices), maximum)] for indices in steps]
-        loaded = records.prefetch(list(chain.from_iterable(batches)), self._loader_workers, seed)
+        batches, ahead = tee([indices[start : start + maximum] for start in range(0, len(indices), maximum)] for indices in steps)
+        loaded = records.prefetch(chain.from_iterable(ahead), self._loader_workers, seed)
         for parts in batches:
             with _unchanged(module, trainable=True):
                 gradients.set_gradients(islice(loaded, len(parts)))
@@ -575,12 +575,13 @@ class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of a
         """Return records as a batch on the device."""
         return _to_device(self._read(indices), self._device)
 
-    def prefetch(self, parts: list[Any], workers: int, seed: int) -> Iterator[tuple[Any, Any]]:
+    def prefetch(self, parts: Iterable[Any], workers: int, seed: int) -> Iterator[tuple[Any, Any]]:
         """Yield the indices of each part, and its batch on the device, or None if loading it raises an error."""
-        loaded: Iterable[Any] = map(self.__getitem__, parts)
+        parts, ahead = tee(parts)
+        loaded: Iterable[Any] = map(self.__getitem__, ahead)
         if workers and not self._in_memory:
             generator = torch.Generator().manual_seed(seed)
-            loaded = DataLoader(self, batch_size=None, sampler=parts, collate_fn=_as_is, num_workers=workers, generator=generator)
+            loaded = DataLoader(self, batch_size=None, sampler=ahead, collate_fn=_as_is, num_workers=workers, generator=generator)
         for indices, batch in zip(parts, loaded, strict=True):
             yield indices, _to_device(batch, self._device)
 

@@ -4,6 +4,8 @@ The model and the loss see each record as a batch of one, so no record can affec
 as Opacus does by default, cannot guarantee this: a class-weighted loss or a mean over tokens divides by a number that depends on all
 records. `torch.func.vmap` processes many such batches at once. Models that it does not support fall back to a loop, and so do
 models in half precision, whose rounding errors would depend too much on the other records.
+
+Under ``vmap``, the weights of linear, convolutional and embedding layers need no per-sample gradients: see `fedcore.tasks.torch_ghost`.
 """
 
 from __future__ import annotations
@@ -19,16 +21,18 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.instancenorm import _InstanceNorm
 
 from fedcore.tasks.errors import NotPrivateError
+from fedcore.tasks.torch_ghost import MAX_POSITIONS, DenseGradients, Gradients, LayerCalls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from numpy.typing import NDArray
 
     from fedcore.tasks.private_steps import PrivateSteps
 
 _VALUES_AT_ONCE = 2**24
-"""Maximum number of gradient values computed at once: 64 MiB of float32, and twice that for clipping them in float64."""
+"""Maximum number of gradient values and layer outputs of a microbatch: 64 MiB of float32."""
+_RECORDS_AT_ONCE = 1024
 
 
 def check_layers(module: nn.Module) -> None:
@@ -72,6 +76,12 @@ class RecordGradients(nn.Module):
         self._steps = steps
         self._trainable = {name: parameter for name, parameter in self.named_parameters() if parameter.requires_grad}
         self._sizes = [parameter.numel() for parameter in self._trainable.values()]
+        self._vectorized = False
+        # Terms that cancel within a gradient still cause rounding errors in the sum. If no record's terms add up to more than r clipping
+        # norms, a matrix product over k terms at a time is off by at most k * r * 2^-53 clipping norms for each unit of the batch.
+        # This r keeps the total below the 2^-14 that `fedcore.privacy.noise` allows; a batch has more units with a probability below 1e-25.
+        units = 2 * steps.sampling_rate * steps.samples + 64
+        self._max_cancellation = min(2.0**10, 2.0**39 / ((_RECORDS_AT_ONCE * MAX_POSITIONS + 1) * units))
 
     def forward(self, batch: Any) -> Tensor:
         """Return the loss of a batch."""
@@ -84,59 +94,79 @@ class RecordGradients(nn.Module):
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("error", "There is a performance drop")  # vmap would loop by itself, as it does for an LSTM
-                self._together(self._load(np.zeros(1, np.int64)))
+                gradients, activations = self._together(self._load(np.zeros(1, np.int64)))
         except Exception:  # noqa: BLE001 - not supported by vmap; an error in the model resurfaces in the steps
             return 1
-        return max(1, min(int(2 * self._steps.sampling_rate * self._steps.samples), _VALUES_AT_ONCE // sum(self._sizes)))
+        self._vectorized = True
+        values = 1 + activations + sum(one.values for one in gradients.values())
+        return max(1, min(int(2 * self._steps.sampling_rate * self._steps.samples), _RECORDS_AT_ONCE, _VALUES_AT_ONCE // values))
 
     def set_gradients(self, parts: Iterable[tuple[NDArray[np.int64], Any]]) -> None:
         """Set the noisy gradient of each trainable parameter.
 
         ``parts`` are the microbatches of one batch: int64 indices of shape (n,), and the records, or None if they could not be loaded.
         """
-        total = np.zeros(sum(self._sizes))
+        device = next(iter(self._trainable.values())).device
+        total = torch.zeros(sum(self._sizes) + 1, dtype=torch.float64, device="cpu" if device.type == "mps" else device)  # no float64
+        sums = total[:-1].split_with_sizes(self._sizes)
         for indices, records in parts:
-            self._add(total, indices, records)
-        means = torch.from_numpy(self._steps.noisy_mean(total)).split_with_sizes(self._sizes)
+            self._add(sums, indices, records, together=self._vectorized)
+        dtype = np.float32 if all(parameter.dtype == torch.float32 for parameter in self._trainable.values()) else np.float64
+        means = torch.from_numpy(self._steps.flat_noisy_mean(total.cpu().numpy(), dtype)).split_with_sizes(self._sizes)
         for parameter, mean in zip(self._trainable.values(), means, strict=True):
             parameter.grad = mean.reshape(parameter.shape).to(parameter)
 
-    def _add(self, total: NDArray[np.float64], indices: NDArray[np.int64], records: Any) -> None:
-        """Add the clipped gradients of a microbatch to ``total``. A record that raises an error is skipped, and affects no other."""
-        count = len(indices)
+    def _add(self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any, *, together: bool) -> None:
+        """Add the clipped gradients of a microbatch to ``sums``. A record that raises an error is skipped, and affects no other."""
         try:
             records = self._load(indices) if records is None else records
-            gradients = self._alone(records) if count == 1 else self._together(records)
+            gradients = self._together(records)[0] if together else self._alone(records)
         except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
-            if count == 1:
+            if not together:
                 self._steps.skip(int(indices[0]), error)
                 return
             gradients = None
-        if gradients is None:
-            for single in indices.reshape(-1, 1):
-                self._add(total, single, None)
-            return
-        device = "cpu" if gradients[0].device.type == "mps" else gradients[0].device  # which has no float64
-        rows = torch.empty((count, len(total)), dtype=torch.float64, device=device)
-        for columns, gradient in zip(rows.split_with_sizes(self._sizes, 1), gradients, strict=True):
-            columns.copy_(gradient.reshape(columns.shape).to(device))
-        factors = self._steps.clip_factors(torch.linalg.vector_norm(rows, dim=1).cpu().numpy(), indices)
-        if not factors.all():
-            rows.nan_to_num_(0, 0, 0)
-        total += (torch.from_numpy(factors).to(device) @ rows).cpu().numpy()
+        left = indices if gradients is None else self._add_clipped(sums, indices, gradients)
+        for single in left.reshape(-1, 1):
+            self._add(sums, single, None, together=False)
 
-    def _alone(self, record: Any) -> list[Tensor]:
-        parameters = list(self._trainable.values())
-        found: Iterable[Tensor | None] = torch.autograd.grad(self._loss(record), parameters, allow_unused=True)
-        return [torch.zeros_like(like) if one is None else one.to_dense() for one, like in zip(found, parameters, strict=True)]
+    def _add_clipped(self, sums: Sequence[Tensor], indices: NDArray[np.int64], gradients: dict[int, Gradients]) -> NDArray[np.int64]:
+        """Clip and add gradients. Return the records that were left out because their terms cancel too much."""
+        squares = sums[0].new_zeros(2, len(indices))
+        for one in gradients.values():
+            own, uncancelled = one.squares()
+            squares[0] += own
+            squares[1] += uncancelled
+        norms, terms = squares.sqrt().cpu().numpy()
+        left = terms / self._max_cancellation > np.maximum(norms, self._steps.clip)
+        factors = np.zeros(len(indices))
+        factors[~left] = self._steps.clip_factors(norms[~left], indices[~left])
+        on_device = torch.from_numpy(factors).to(sums[0].device)
+        kept = slice(None) if factors.all() else on_device > 0  # 0 times NaN would reveal a record
+        for index, one in gradients.items():
+            one.add_to(sums[index], on_device, kept)
+        return indices.compress(left)
 
-    def _together(self, records: Any) -> list[Tensor]:
-        def loss(parameters: dict[str, Tensor], record: Any) -> Any:
-            return torch.func.functional_call(self, parameters, (_as_batch(record),))
+    def _alone(self, record: Any) -> dict[int, Gradients]:
+        """Return the gradients of one record, by the position of the parameter."""
+        found: Iterable[Tensor | None] = torch.autograd.grad(self._loss(record), list(self._trainable.values()), allow_unused=True)
+        return {index: DenseGradients(one.to_dense().unsqueeze(0)) for index, one in enumerate(found) if one is not None}
 
-        values = {name: parameter.detach() for name, parameter in self._trainable.items()}
-        found = torch.func.vmap(torch.func.grad(loss), in_dims=(None, 0), randomness="different")(values, records)
-        return [found[name] for name in values]
+    def _together(self, records: Any) -> tuple[dict[int, Gradients], int]:
+        """Return the gradients of several records by the position of the parameter, and the number of layer outputs of each record."""
+        values = [parameter.detach() for parameter in self._trainable.values()]
+        calls = LayerCalls(values)
+
+        def of_record(record: Any) -> Any:
+            def differentiate(parameters: list[Tensor], zero: Tensor) -> Any:
+                named = dict(zip(self._trainable, parameters, strict=True))
+                return zero, calls.differentiate(lambda: torch.func.functional_call(self, named, (_as_batch(record),)), parameters, zero)
+
+            # The transform only provides autograd under vmap. Unlike `torch.func.grad`, this way does not fill unused gradients with zeros.
+            return torch.func.vjp(differentiate, values, values[0].new_zeros(()), has_aux=True)[-1]
+
+        with torch.no_grad():
+            return dict(calls.gradients(torch.func.vmap(of_record, randomness="different")(records))), calls.activations
 
 
 def _as_batch(record: Any) -> Any:

@@ -243,3 +243,25 @@ def test_a_kept_optimizer_state_has_only_the_noisy_gradients():
     first = step(task, noise=1.0, mechanism=add_noise)
     assert np.abs(first).max() > 1
     assert step(task, mechanism=lambda total, *_: 0 * total) == pytest.approx(first / 2, abs=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("loader_workers", [0, 1])
+def test_batches_are_drawn_as_they_are_needed_and_each_step_gets_its_own(loader_workers):
+    def train(data):
+        random, draws, sums = np.random.default_rng(0), [], []
+
+        def mechanism(total, *_):
+            sums.append((len(draws), total.copy()))
+            return total
+
+        task = make(data=data, loader_workers=loader_workers)
+        steps = PrivateSteps(21, 1, 0.05, 20, CLIP, 0.0, mechanism, source=lambda count: draws.append(count) or random.bytes(count))
+        task.train(task.initial_weights(0), Work(1, 0, 1, private=steps))
+        assert sums[0][0] < len(draws) / 2
+        return np.array([total for _, total in sums])
+
+    found = train(list(zip(INPUTS, LABELS, strict=True)))
+    batches = PrivateSteps(21, 1, 0.05, 20, CLIP, 0.0, unrounded, source=np.random.default_rng(0).bytes)
+    assert found.any(1).tolist() == [len(batch) > 0 for batch in batches]
+    assert found == pytest.approx(train((INPUTS, LABELS)), abs=1e-5)
