@@ -138,6 +138,19 @@ def parser() -> argparse.ArgumentParser:
     audit.add_argument("--epsilon", type=float, default=3.0, help="privacy budget (3)")
     audit.add_argument("--trials", type=int, default=2000, help="number of planted records or patients, and of absent ones (2000)")
 
+    step = benches.add_parser("private-step", help="a step of DP-SGD, relative to the faster mode of Opacus, without and with noise")
+    step.add_argument("--model", choices=["mlp", "resnet18"], default="mlp")
+    step.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
+    step.add_argument("--steps", type=int, help="number of steps in each run (50 for mlp, 3 for resnet18)")
+    step.add_argument("--threads", type=int, default=1, help="number of PyTorch's threads on both sides (1)")
+
+    plan = benches.add_parser("calibration", help="time to find the noise multiplier of a large plan, relative to Opacus")
+    plan.add_argument("--records", type=int, default=1_000_000, help="number of records; delta is its inverse (1000000)")
+    plan.add_argument("--batch-size", type=int, default=256, help="expected batch size (256)")
+    plan.add_argument("--epochs", type=int, default=10, help="number of epochs of all rounds (10)")
+    plan.add_argument("--epsilon", type=float, default=3.0, help="privacy budget (3)")
+    plan.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
+
     clients = benches.add_parser("client-privacy", help="accuracy and epsilon of 1,000 clients with client-level privacy, and without")
     clients.add_argument("--epsilons", type=float, nargs="+", default=[2.0, 8.0], help="privacy budgets (2 8)")
     clients.add_argument("--seeds", type=int, default=1, help="number of runs with each (1)")
@@ -255,6 +268,14 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.privacy import measure_audit, measure_privacy  # needs PyTorch and Opacus
 
             return measure_privacy(given.seeds) if given.bench == "privacy" else measure_audit(given.epsilon, given.trials)
+        case "private-step":
+            from bench.private_step import measure_private_step  # needs PyTorch and Opacus
+
+            return measure_private_step(given.model, given.repeats, given.steps, given.threads)
+        case "calibration":
+            from bench.private_step import measure_calibration  # as above
+
+            return measure_calibration(given.records, given.batch_size, given.epochs, given.epsilon, given.repeats)
         case "client-privacy":
             from bench.client_privacy import measure_client_privacy  # needs Opacus
 

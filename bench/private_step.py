@@ -1,0 +1,169 @@
+"""The cost of differential privacy: ``python -m bench private-step`` for a step of DP-SGD, ``python -m bench calibration`` for a plan."""
+
+from __future__ import annotations
+
+import statistics
+import time
+import warnings
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import opacus
+import torch
+from opacus.accountants.utils import get_noise_multiplier
+from torch import Tensor, nn
+
+from bench.figures import machine, spread, tell
+from fedcore.privacy import accounting
+from fedcore.privacy.noise import add_noise
+from fedcore.tasks import PrivateSteps, TorchTask, Work
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+_CLIP, _LEARNING_RATE = 1.0, 0.01
+_MODES = ("ghost", "hooks")
+
+
+def _mlp() -> nn.Module:
+    return nn.Sequential(nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 10))
+
+
+class _Block(nn.Module):
+    """A block of torchvision's ResNet without in-place operations, which the hooks of Opacus do not allow."""
+
+    def __init__(self, block: Any) -> None:
+        super().__init__()
+        self.residual = nn.Sequential(block.conv1, block.bn1, nn.ReLU(), block.conv2, block.bn2)
+        self.shortcut = block.downsample or nn.Identity()
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return torch.relu(self.residual(inputs) + self.shortcut(inputs))
+
+
+def _resnet18() -> nn.Module:
+    from torchvision.models import resnet18
+
+    net = resnet18(num_classes=10, norm_layer=partial(nn.GroupNorm, 32))
+    blocks = [_Block(block) for layer in (net.layer1, net.layer2, net.layer3, net.layer4) for block in layer]
+    return nn.Sequential(net.conv1, net.bn1, nn.ReLU(), net.maxpool, *blocks, net.avgpool, nn.Flatten(), net.fc)
+
+
+_MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int, int]] = {
+    "mlp": (_mlp, (784,), 256, 50),
+    "resnet18": (_resnet18, (3, 32, 32), 16, 3),
+}
+"""The module, the shape of a record, the expected batch size, and the number of steps in a run."""
+
+
+def measure_private_step(model: str, repeats: int, steps: int | None = None, threads: int = 1) -> dict[str, Any]:
+    """Time DP-SGD in FedCore and in the faster mode of Opacus, in turn, on Poisson batches of the same sizes.
+
+    FedCore's time is that of a whole ``TorchTask.train``, with its setup and checks. Both sides sample and load their batches in the
+    same way, which is faster than the data loader of Opacus.
+    """
+    torch.set_num_threads(threads)
+    warnings.filterwarnings("ignore", "Secure RNG turned off|Full backward hook")
+    module, shape, batch_size, default_steps = _MODELS[model]
+    steps = steps or default_steps
+    torch.manual_seed(0)
+    data = torch.randn(20 * batch_size, *shape), torch.randint(10, (20 * batch_size,))
+    optimizer = partial(torch.optim.SGD, lr=_LEARNING_RATE)
+    task = TorchTask(module=module, optimizer=optimizer, loss=nn.CrossEntropyLoss(), train_data=data, private=True, device="cpu")
+    weights = task.initial_weights(0)
+
+    def plan(noise: float, count: int, seed: int) -> PrivateSteps:
+        return PrivateSteps(task.samples(), batch_size, 1 / 20, count, _CLIP, noise, add_noise, source=np.random.default_rng(seed).bytes)
+
+    def ours(noise: float, count: int, seed: int) -> tuple[float, float]:
+        private = plan(noise, count, seed)
+        seconds = _timed(lambda: task.train(weights, Work(1.0, 0, 1, private=private)), count)
+        if private.first_error is not None:
+            raise private.first_error
+        return seconds
+
+    def theirs(mode: str, noise: float, count: int, seed: int) -> tuple[float, float]:
+        batches = ((data[0][indices], data[1][indices]) for indices in map(torch.from_numpy, plan(noise, count, seed)))
+        return _timed(partial(controls[mode], noise, batches), count)
+
+    controls = {mode: _opacus(module(), data, batch_size, mode) for mode in _MODES}
+    few = max(1, steps // 25)
+    ours(1.0, few, 0)
+    modes = {mode: min(theirs(mode, 0.0, few, 0)[1] for _ in range(2)) for mode in _MODES}
+    mode = min(modes, key=modes.__getitem__)
+    result: dict[str, Any] = {}
+    for prefix, noise in (("", 0.0), ("noisy_", 1.0)):
+        pairs = []
+        for seed in range(repeats):
+            pairs.append((ours(noise, steps, seed), theirs(mode, noise, steps, seed)))
+            tell(f"noise {noise:g}: {1000 * pairs[-1][0][0]:.1f} ms a step, Opacus ({mode}) {1000 * pairs[-1][1][0]:.1f} ms")
+        result |= spread(f"{prefix}ratio", [own[0] / other[0] for own, other in pairs], 3)
+        result |= spread(f"{prefix}cpu_ratio", [own[1] / other[1] for own, other in pairs], 3)
+        result[f"{prefix}step_ms"] = round(1000 * statistics.median(own[0] for own, _ in pairs), 1)
+        result[f"{prefix}opacus_step_ms"] = round(1000 * statistics.median(other[0] for _, other in pairs), 1)
+    setup = {"parameters": sum(array.size for array in weights.values()), "batch_size": batch_size, "steps": steps, "threads": threads}
+    control = {"opacus": opacus.__version__, "opacus_mode": mode, "opacus_modes_cpu_ms": {key: round(1000 * modes[key]) for key in modes}}
+    return {"bench": "private-step", "model": model, **result, **setup, **control, **machine()}
+
+
+def _opacus(module: nn.Module, data: tuple[Tensor, Tensor], batch_size: int, mode: str) -> Callable[[float, Iterable[Any]], None]:
+    """Return a function that trains with Opacus, given a noise multiplier and batches."""
+    loss = nn.CrossEntropyLoss()
+    module, optimizer, *others = opacus.PrivacyEngine().make_private(
+        module=module,
+        optimizer=torch.optim.SGD(module.parameters(), lr=_LEARNING_RATE),
+        criterion=loss,
+        data_loader=torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*data), batch_size),
+        noise_multiplier=1.0,
+        max_grad_norm=_CLIP,
+        grad_sample_mode=mode,
+    )
+    criterion = others[0] if mode == "ghost" else loss
+
+    def train(noise: float, batches: Iterable[Any]) -> None:
+        optimizer.noise_multiplier = noise
+        for inputs, labels in batches:
+            criterion(module(inputs), labels).backward()
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=True)
+
+    return train
+
+
+def measure_calibration(records: int, batch_size: int, epochs: int, epsilon: float, repeats: int) -> dict[str, Any]:
+    """Time the search for the noise multiplier of a plan, in turn with that of Opacus, which stops within 0.01 of epsilon."""
+    warnings.filterwarnings("ignore", "Optimal order is the")
+    rate, steps, delta = batch_size / records, epochs * records // batch_size, 1 / records
+    accounting.calibrate_noise(1.0, 1, 1.0, delta)  # imports the accountant
+    noise: dict[str, float] = {}
+
+    def ours() -> None:
+        for cached in (accounting.calibrate_noise, accounting._compose, accounting._loss_of_one_step):  # noqa: SLF001 - as a new process
+            cached.cache_clear()
+        noise["noise_multiplier"] = accounting.calibrate_noise(rate, steps, epsilon, delta)
+
+    def theirs() -> None:
+        plan = {"target_epsilon": epsilon, "target_delta": delta, "sample_rate": rate, "steps": steps}
+        noise["opacus_noise_multiplier"] = get_noise_multiplier(**plan, accountant="prv")
+
+    pairs = [(_timed(ours), _timed(theirs)) for _ in range(repeats)]
+    return {
+        "bench": "calibration",
+        **spread("ratio", [own[0] / other[0] for own, other in pairs], 3),
+        **spread("seconds", [own[0] for own, _ in pairs], 2),
+        **spread("cpu_seconds", [own[1] for own, _ in pairs], 2),
+        **spread("opacus_cpu_seconds", [other[1] for _, other in pairs], 2),
+        **{name: round(value, 4) for name, value in noise.items()},
+        "records": records,
+        "steps": steps,
+        "epsilon": epsilon,
+        **machine(),
+    }
+
+
+def _timed(run: Callable[[], object], steps: int = 1) -> tuple[float, float]:
+    """Return the duration and the processor time of a step, in seconds."""
+    start, processor = time.perf_counter(), time.process_time()
+    run()
+    return (time.perf_counter() - start) / steps, (time.process_time() - processor) / steps
