@@ -65,11 +65,14 @@ class DenseGradients:
 
 
 class OuterProducts:
-    """The gradients of n records for a matrix of shape (p, d): ``outputs[i].T @ inputs[i]``, with shapes (n, t, p) and (n, t, d)."""
+    """The gradients of n records for a matrix of shape (p, d): ``outputs[i].T @ inputs[i]``.
+
+    ``outputs`` has the shape (n, t, p) and the dtype of the matrix, and ``inputs`` is float64 of shape (n, t, d).
+    """
 
     def __init__(self, inputs: Tensor, outputs: Tensor) -> None:
-        self._dtype = inputs.dtype
-        self._inputs, self._outputs = _with_float64(inputs).double(), _with_float64(outputs).double()
+        self._dtype = outputs.dtype
+        self._inputs, self._outputs = inputs, _with_float64(outputs).double()
         self.values = 2 * (inputs.numel() + outputs.numel())
 
     def dense(self) -> Tensor:
@@ -188,7 +191,8 @@ class LayerCalls(TorchFunctionMode):
                 parts.append(SparseRows(*_joined(lookups[index]), shape[0]))
             if index in products:
                 inputs, outputs = _joined(products[index])
-                parts.append(OuterProducts(inputs, outputs) if _saves(inputs.shape[1], shape) else DenseGradients(outputs.mT @ inputs))
+                factored = OuterProducts(inputs, outputs)
+                parts.append(factored if _saves(inputs.shape[1], shape) else DenseGradients(factored.dense()))
             if len(parts) > 1:  # tied: the norm is that of the sum
                 parts = [DenseGradients(sum((part.dense() for part in parts[1:]), parts[0].dense()))]
             if parts:
@@ -209,7 +213,8 @@ class LayerCalls(TorchFunctionMode):
         else:
             output = func(inputs, weight.detach(), **options)
             self._calls.append(_Call(self._weights[id(weight)], func, options))
-            self._inputs.append(inputs.detach().clone())  # the model may overwrite it
+            dtype = inputs.dtype if func is functional.embedding else torch.float64
+            self._inputs.append(_with_float64(inputs.detach()).to(dtype, copy=True))  # the model may overwrite the original
             self._probes.append(self._zero.to(output).expand(output.shape))
             output = output + self._probes[-1]
         self.activations += output.numel()

@@ -89,3 +89,13 @@ def test_the_numpy_job_needs_no_torch(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=50, env={**os.environ, "PYTHONPATH": str(block)})
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["metrics"]["accuracy"] >= 0.9
+
+
+@pytest.mark.long
+@pytest.mark.torch
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("model", "parameters"), [("mlp", 669_706), ("resnet18", 11_181_642)])
+def test_a_private_step_runs_beside_opacus(model, parameters):
+    result = bench("private-step", "--model", model, "--repeats", "1", "--steps", "1")
+    assert result["parameters"] == parameters
+    assert min(result["ratio"], result["noisy_ratio"]) > 0
