@@ -97,8 +97,12 @@ def run_simulation(clients: int, per_round: int, rounds: int, *, batched: bool =
                     has_begun = (run_dir / EVENTS).exists() and b"round_opened" in (run_dir / EVENTS).read_bytes()
                     family = _family(process.pid)
                 looks.append((time.time(), cpu_seconds(family)))
+                if has_begun and _has_version(run_dir / EVENTS, WARM_UP + rounds):
+                    process.terminate()  # the final evaluation would create the tasks of all clients
+                    process.wait()
+                    break
                 time.sleep(_LOOK_SECONDS)
-            if process.returncode:
+            if not _has_version(run_dir / EVENTS, WARM_UP + rounds):
                 out.seek(0)
                 raise SystemExit(f"the run did not succeed: {out.read()[-2000:]}")
         events = list(read_events(run_dir / EVENTS))
@@ -110,6 +114,10 @@ def run_simulation(clients: int, per_round: int, rounds: int, *, batched: bool =
     first, last = np.interp([opened[WARM_UP + 1], ended], times, np.maximum.accumulate(used))
     seconds = {"round_s": (ended - opened[WARM_UP + 1]) / rounds, "cpu_s": float(last - first) / rounds}
     return {**seconds, "ready_s": opened[1] - launched, "peak_mb": peak}
+
+
+def _has_version(events: Path, version: int) -> bool:
+    return events.exists() and f'"checkpoint_written","version":{version},'.encode() in events.read_bytes()
 
 
 def _family(parent: int) -> list[int]:
