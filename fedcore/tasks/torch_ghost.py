@@ -26,6 +26,8 @@ from torch.autograd import forward_ad
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedcore.tasks.torch_indexing import CHECKED_INDEXING
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -162,9 +164,9 @@ class LayerCalls(TorchFunctionMode):
         self._zero, self._level = zero, _transform_level()
         with self:
             value = loss()
-        if not self._complete:
-            self._calls, self._inputs, self._probes = [], [], []
-            value = loss()
+            if not self._complete:  # again, without detaching any weight
+                self._calls, self._inputs, self._probes, self._weights, self.activations = [], [], [], {}, 0
+                value = loss()
         if value.dim():
             raise ValueError(f"the loss must be a scalar, but has the shape {list(value.shape)}")
         found: Sequence[Tensor | None] = torch.autograd.grad(value, [*parameters, *self._probes], allow_unused=True)
@@ -205,12 +207,12 @@ class LayerCalls(TorchFunctionMode):
             # A derivative within the loss, or a hook on a weight, would miss the weights that are detached.
             if func is torch.autograd.grad or (func is Tensor.register_hook and id(args[0]) in self._weights):
                 self._complete = False
-            return func(*args, **kwargs)
+            return CHECKED_INDEXING.get(func, func)(*args, **kwargs)
         options = dict(zip(_ARGUMENTS[func], args, strict=False)) | kwargs
         inputs, weight = options.pop("input"), options.pop("weight")
         if not self._understands(func, inputs, weight, options):
-            output = func(*args, **kwargs)
-        else:
+            output = CHECKED_INDEXING.get(func, func)(*args, **kwargs)
+        else:  # all records share this weight, so an index cannot reach another's
             output = func(inputs, weight.detach(), **options)
             self._calls.append(_Call(self._weights[id(weight)], func, options))
             dtype = inputs.dtype if func is functional.embedding else torch.float64

@@ -5,13 +5,17 @@ as Opacus does by default, cannot guarantee this: a class-weighted loss or a mea
 records. `torch.func.vmap` processes many such batches at once. Models that it does not support fall back to a loop, and so do
 models in half precision, whose rounding errors would depend too much on the other records.
 
+The two methods do not skip the same records: ``vmap`` omits some checks, and ghost clipping overflows later. So the method must depend on
+nothing but the record itself. It goes to the loop only if it fails under ``vmap`` on its own, or if its own terms cancel too much.
+
 Under ``vmap``, the weights of linear, convolutional and embedding layers need no per-sample gradients: see `fedcore.tasks.torch_ghost`.
 """
 
 from __future__ import annotations
 
-import warnings
+import re
 from collections.abc import Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -24,7 +28,7 @@ from fedcore.tasks.errors import NotPrivateError
 from fedcore.tasks.torch_ghost import MAX_POSITIONS, DenseGradients, Gradients, LayerCalls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -33,6 +37,8 @@ if TYPE_CHECKING:
 _VALUES_AT_ONCE = 2**24
 """Maximum number of gradient values and layer outputs of a microbatch: 64 MiB of float32."""
 _RECORDS_AT_ONCE = 1024
+_UNSUPPORTED = re.compile(r"\bvmap\b|[Bb]atching rule|functorch")
+"""Matches the errors with which vmap refuses an operation, whatever the values are."""
 
 
 def check_layers(module: nn.Module) -> None:
@@ -77,6 +83,8 @@ class RecordGradients(nn.Module):
         self._trainable = {name: parameter for name, parameter in self.named_parameters() if parameter.requires_grad}
         self._sizes = [parameter.numel() for parameter in self._trainable.values()]
         self._vectorized = False
+        self._unsupported: set[Hashable] = set()
+        """Shapes of records for which vmap refuses the model. Trying another such record would only take time."""
         # Terms that cancel within a gradient still cause rounding errors in the sum. If no record's terms add up to more than r clipping
         # norms, a matrix product over k terms at a time is off by at most k * r * 2^-53 clipping norms for each unit of the batch.
         # This r keeps the total below the 2^-14 that `fedcore.privacy.noise` allows; a batch has more units with a probability below 1e-25.
@@ -91,13 +99,11 @@ class RecordGradients(nn.Module):
         """Return the maximum number of records per microbatch, determined by a trial run on the first record."""
         if any(parameter.element_size() < 4 for parameter in self.parameters() if parameter.is_floating_point()):
             return 1
-        try:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("error", "There is a performance drop")  # vmap would loop by itself, as it does for an LSTM
-                gradients, activations = self._together(self._load(np.zeros(1, np.int64)))
-        except Exception:  # noqa: BLE001 - not supported by vmap; an error in the model resurfaces in the steps
+        self._vectorized = True  # even if the trial fails: the first record must not choose the method for the others
+        found = self._try_together(np.zeros(1, np.int64), None)
+        if found is None:
             return 1
-        self._vectorized = True
+        gradients, activations = found
         values = 1 + activations + sum(one.values for one in gradients.values())
         return max(1, min(int(2 * self._steps.sampling_rate * self._steps.samples), _RECORDS_AT_ONCE, _VALUES_AT_ONCE // values))
 
@@ -110,25 +116,47 @@ class RecordGradients(nn.Module):
         total = torch.zeros(sum(self._sizes) + 1, dtype=torch.float64, device="cpu" if device.type == "mps" else device)  # no float64
         sums = total[:-1].split_with_sizes(self._sizes)
         for indices, records in parts:
-            self._add(sums, indices, records, together=self._vectorized)
+            (self._add if self._vectorized else self._add_alone)(sums, indices, records)
         dtype = np.float32 if all(parameter.dtype == torch.float32 for parameter in self._trainable.values()) else np.float64
         means = torch.from_numpy(self._steps.flat_noisy_mean(total.cpu().numpy(), dtype)).split_with_sizes(self._sizes)
         for parameter, mean in zip(self._trainable.values(), means, strict=True):
             parameter.grad = mean.reshape(parameter.shape).to(parameter)
 
-    def _add(self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any, *, together: bool) -> None:
-        """Add the clipped gradients of a microbatch to ``sums``. A record that raises an error is skipped, and affects no other."""
+    def _add(self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any) -> None:
+        """Add the clipped gradients of a microbatch to ``sums``. Each record is treated as it would be in a microbatch of its own."""
+        if len(indices) == 1 and records is not None and _shapes(records) in self._unsupported:
+            self._add_alone(sums, indices, records)
+            return
+        found = self._try_together(indices, records)
+        if found is not None:
+            for single in self._add_clipped(sums, indices, found[0]).reshape(-1, 1):
+                self._add_alone(sums, single, None)
+        elif len(indices) > 1:
+            for single in indices.reshape(-1, 1):
+                self._add(sums, single, None)
+        else:
+            self._add_alone(sums, indices, None)
+
+    def _add_alone(self, sums: Sequence[Tensor], index: NDArray[np.int64], record: Any) -> None:
+        """Add the clipped gradient of one record without vmap, or skip the record if it raises an error."""
+        try:
+            gradients = self._alone(self._load(index) if record is None else record)
+        except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
+            self._steps.skip(int(index[0]), error)
+        else:
+            self._add_clipped(sums, index, gradients)
+
+    def _try_together(self, indices: NDArray[np.int64], records: Any) -> tuple[dict[int, Gradients], int] | None:
+        """Return the result of `_together`, or None if it fails."""
+        shapes = None
         try:
             records = self._load(indices) if records is None else records
-            gradients = self._together(records)[0] if together else self._alone(records)
-        except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
-            if not together:
-                self._steps.skip(int(indices[0]), error)
-                return
-            gradients = None
-        left = indices if gradients is None else self._add_clipped(sums, indices, gradients)
-        for single in left.reshape(-1, 1):
-            self._add(sums, single, None, together=False)
+            shapes = _shapes(records)
+            return None if shapes in self._unsupported else self._together(records)
+        except Exception as error:  # noqa: BLE001 - an error in the model or in a record resurfaces in `_add_alone`
+            if shapes is not None and _UNSUPPORTED.search(str(error)):
+                self._unsupported.add(shapes)
+            return None
 
     def _add_clipped(self, sums: Sequence[Tensor], indices: NDArray[np.int64], gradients: dict[int, Gradients]) -> NDArray[np.int64]:
         """Clip and add gradients. Return the records that were left out because their terms cancel too much."""
@@ -165,8 +193,28 @@ class RecordGradients(nn.Module):
             # The transform only provides autograd under vmap. Unlike `torch.func.grad`, this way does not fill unused gradients with zeros.
             return torch.func.vjp(differentiate, values, values[0].new_zeros(()), has_aux=True)[-1]
 
-        with torch.no_grad():
+        with torch.no_grad(), _without_vmap_fallback():
             return dict(calls.gradients(torch.func.vmap(of_record, randomness="different")(records))), calls.activations
+
+
+@contextmanager
+def _without_vmap_fallback() -> Iterator[None]:
+    """Make vmap raise an error where it would loop by itself, as it does for an LSTM. Our own loop is faster."""
+    enable = torch._C._functorch._set_vmap_fallback_enabled  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
+    enable(False)
+    try:
+        yield
+    finally:
+        enable(True)
+
+
+def _shapes(records: Any) -> Hashable:
+    """Return all that a model can branch on under vmap: the structure of a record, and the shapes and dtypes of its tensors."""
+    if isinstance(records, Tensor):
+        return records.shape[1:], records.dtype
+    if isinstance(records, Mapping):
+        return tuple((name, _shapes(part)) for name, part in records.items())
+    return tuple(map(_shapes, records)) if isinstance(records, (tuple, list)) else type(records).__name__
 
 
 def _as_batch(record: Any) -> Any:

@@ -142,6 +142,77 @@ def test_a_record_that_makes_the_loss_raise_does_not_show(broken, more):
     assert step(make(data=(INPUTS, labels), **more)) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
 
 
+def clipped_sum(task):
+    """Return the sum that gets the noise. Its last value counts the skipped records."""
+    sums = []
+    step(task, mechanism=lambda total, *_: sums.append(total.copy()) or 0 * total)
+    return sums[0]
+
+
+@pytest.mark.parametrize("place", [0, 3], ids=["in the trial run", "in a microbatch"])
+def test_a_record_that_raises_does_not_decide_whether_others_are_skipped(place):
+    """The gradients of the other records overflow float32, so a loop would skip them, and ghost clipping does not."""
+    inputs, labels = 1e24 * INPUTS[:6], LABELS[:6].clone()
+    labels[place] = 7
+
+    def loss(output, target):
+        return functional.mse_loss(output, torch.eye(4)[target])
+
+    with_it, without = (clipped_sum(make(lambda: nn.Linear(4, 4), (inputs[own], labels[own]), loss)) for own in (..., labels != 7))
+    assert with_it - without == pytest.approx([0] * 20 + [CLIP], abs=1e-5)
+
+
+def with_derivative(ids, table):
+    torch.autograd.grad(table.sum(), table)
+    return functional.embedding(ids, table)
+
+
+LOOKUPS = {
+    "embedding": functional.embedding,
+    "padding": lambda ids, table: functional.embedding(ids, table, padding_idx=1),
+    "torch.embedding": lambda ids, table: torch.embedding(table, ids, 1),
+    "after a derivative": with_derivative,
+    "embedding_bag": lambda ids, table: functional.embedding_bag(ids[None], table),
+    "index": lambda ids, table: table[ids],
+    "index_select": lambda ids, table: table.index_select(0, ids),
+    "index_add": lambda ids, table: table.index_add(0, ids, table[:2]),
+    "index_fill": lambda ids, table: table.index_fill(0, ids, 0),
+    "index_fill_": lambda ids, table: table.index_fill_(-1, ids, 0),
+    "torch.index_fill": lambda ids, table: torch.index_fill(input=table, dim=0, index=ids, value=0),
+    "gather": lambda ids, table: table.gather(0, ids[:, None]),
+    "scatter": lambda ids, table: table.scatter(0, ids[:, None], 0),
+    "nll_loss": lambda ids, table: functional.nll_loss(table[:2], ids),
+}
+
+
+@pytest.mark.parametrize("index", [2, 4, -1, -5])
+@pytest.mark.parametrize("name", LOOKUPS)
+def test_an_index_cannot_reach_another_record(name, index):
+    class Lookup(nn.Linear):
+        def forward(self, ids):
+            return LOOKUPS[name](ids[0], self.weight * (1 + ids.sum().abs()))
+
+    data = torch.tensor([[0, 1], [index, 1], [1, 3]]), LABELS[:3]
+    together, one_by_one = (
+        clipped_sum(make(lambda: Lookup(4, 4), data, lambda output, _target: output.sin().sum(), collate_fn=collate))
+        for collate in (None, torch.utils.data.default_collate)
+    )
+    assert together == pytest.approx(one_by_one, abs=1e-5)
+
+
+@pytest.mark.parametrize("module", [Branching, Reading])
+def test_vmap_is_tried_once_on_a_model_that_it_does_not_support(module):
+    calls = []
+
+    def counted():
+        own = module()
+        own.register_forward_pre_hook(lambda *_: calls.append(None))
+        return own
+
+    step(make(counted))
+    assert len(calls) == 1 + len(INPUTS)
+
+
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize("loader_workers", [0, 1])
 def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):

@@ -20,6 +20,7 @@ from torch.overrides import TorchFunctionMode
 from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.batched.generators import python_generators
 from fedcore.tasks.batched.signature import module_signature
+from fedcore.tasks.torch_indexing import CHECKED_INDEXING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -44,7 +45,7 @@ class Trace:
     """For each call of dropout, a function that draws its mask from the global generator."""
     saved_bytes: int = 0
     """Size of the activations that are kept for the backward pass."""
-    has_embedding: bool = False
+    has_indexing: bool = False
 
 
 class Network:
@@ -140,7 +141,7 @@ class Network:
                 masks.append([draw() for draw in trace.dropouts])
 
         def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
-            with _Replaying(iter(own_masks)) if trace.dropouts or trace.has_embedding else nullcontext():
+            with _Replaying(iter(own_masks)) if trace.dropouts or trace.has_indexing else nullcontext():
                 return self.loss(objective, tensors | common, batch)
 
         before = python_generators()
@@ -171,15 +172,6 @@ def stack(batches: Sequence[Any], join: Callable[[Any], Tensor] = torch.stack) -
     return [stack(parts, join) for parts in zip(*batches, strict=True)]
 
 
-def _embedding(indices: Tensor, weight: Tensor, padding_idx: int | None = None, *others: Any, **options: Any) -> Tensor:
-    # vmap concatenates the clients' tables. An invalid index would select another's row, and padding_idx apply only to the first.
-    checked = torch.where((indices >= 0) & (indices < len(weight)), indices, -(2**31))
-    output = functional.embedding(checked, weight, None, *others, **options)
-    if padding_idx is None:
-        return output
-    return torch.where((indices == padding_idx % len(weight)).unsqueeze(-1), output.detach(), output)
-
-
 class _Tracing(TorchFunctionMode):
     def __init__(self, trace: Trace) -> None:
         super().__init__()
@@ -191,7 +183,7 @@ class _Tracing(TorchFunctionMode):
             like = torch.empty_like(args[0], device="meta")  # the mask is drawn in the order of the input's memory
             device = args[0].device
             self._trace.dropouts.append(lambda: func(torch.ones_like(like, device=device), **kwargs))
-        self._trace.has_embedding |= func is functional.embedding
+        self._trace.has_indexing |= func in CHECKED_INDEXING
         result = func(*args, **kwargs)
         if func is Tensor.register_hook or (result is True and func == _REQUIRES_GRAD):
             raise NotBatchableError("the forward pass registers hooks, or depends on requires_grad")
@@ -209,4 +201,4 @@ class _Replaying(TorchFunctionMode):
         kwargs = kwargs or {}
         if func in _DROPOUTS and kwargs["training"]:
             return args[0].mul_(next(self._masks)) if kwargs["inplace"] else args[0] * next(self._masks)
-        return (_embedding if func is functional.embedding else func)(*args, **kwargs)
+        return CHECKED_INDEXING.get(func, func)(*args, **kwargs)
