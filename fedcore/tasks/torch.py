@@ -316,7 +316,8 @@ class TorchTask:
         seed_generators(work.seed, self._device)
         masters = MasterWeights(module, weights)
         trainable = {name: masters.of(parameter) for name, parameter in module.named_parameters() if parameter.requires_grad}
-        base = {name: parameter.detach().clone() for name, parameter in trainable.items() if self._mu and name in weights}
+        sent = {id(masters.of(tensor)) for name, tensor in _tensors(module).items() if name in weights} if self._mu else set()  # tied too
+        base = {name: parameter.detach().clone() for name, parameter in trainable.items() if id(parameter) in sent}
         optimizer = self._make_optimizer(trainable.values())
         defaults = [dict(group) for group in optimizer.param_groups]
         if self._keeps_optimizer:

@@ -108,6 +108,77 @@ class Augmented:
         return self.inputs[row] + torch.rand(6) * random.random() + np.random.rand(), self.labels[row]  # noqa: NPY002 - as datasets do
 
 
+class OwnGenerator(Augmented):
+    def __init__(self, index):
+        super().__init__(index)
+        self.generator = torch.Generator().manual_seed(index)
+
+    def __getitem__(self, row):
+        return self.inputs[row] + torch.randn(6, generator=self.generator), self.labels[row]
+
+
+GLOBAL = {}
+
+
+def mixup(state=None):
+    """Without ``state``, the weight is kept in a global variable."""
+
+    def collate(samples):
+        inputs, labels = torch.utils.data.default_collate(samples)
+        (state or GLOBAL)["weight"] = weight = random.random()
+        return weight * inputs + (1 - weight) * inputs.flip(0), labels
+
+    def loss(output, target):
+        weight = (state or GLOBAL)["weight"]
+        return weight * functional.cross_entropy(output, target) + (1 - weight) * functional.cross_entropy(output, target.flip(0))
+
+    return {"collate_fn": collate, "loss": loss}
+
+
+def annealed():
+    state = {"weight": 0.0}
+
+    def schedule(rounds):
+        state["weight"] = rounds
+        return 1.0
+
+    return {"schedule": schedule, "loss": lambda output, target: functional.cross_entropy(output, target) * (1 + state["weight"])}
+
+
+def scheduled_dropout(_context):
+    module = mlp(nn.Dropout(0.0))
+    return {"module": lambda: module, "schedule": lambda rounds: setattr(module[2], "p", rounds / 4) or 1.0}
+
+
+class Settings(dict):
+    def __init__(self, value):
+        self.value = value
+
+    def scale(self, output, target):
+        return self.value * functional.cross_entropy(output, target)
+
+
+def penalized(module, batch):
+    penalty = sum(parameter.square().sum() for parameter in module.parameters() if isinstance(parameter, nn.Parameter))
+    return functional.cross_entropy(module(batch[0]), batch[1]), penalty
+
+
+def freezing(parameters):
+    parameters = list(parameters)
+    parameters[0].requires_grad_(False)
+    return SGD(parameters, lr=0.1)
+
+
+def with_decay(_context):
+    rates = [0.2]
+    return {"optimizer": lambda parameters: rates.append(rates[-1] / 2) or SGD(parameters, lr=rates[-1])}
+
+
+def with_drawn_rate(context):
+    generator = np.random.default_rng(context.index)
+    return {"optimizer": lambda parameters: SGD(parameters, lr=generator.uniform(0.01, 0.2))}
+
+
 def count_calls(module, hidden):
     module.calls += 1
     return hidden / module.calls
@@ -194,6 +265,11 @@ BATCHED = {
     "dropout": {"module": lambda: mlp(nn.Dropout(0.5), nn.Linear(8, 8), nn.Dropout(0.2, inplace=True))},
     "dropout of a transposed tensor": custom(lambda _, hidden: functional.dropout(hidden.T).T),
     "convolutions": {"module": cnn, "data": partial(rows, shape=(2, 8, 8))},
+    "channels_last": {
+        "module": lambda: cnn().to(memory_format=torch.channels_last),
+        "data": partial(rows, shape=(2, 8, 8)),
+        "share": "7.*",
+    },
     "a constant attribute": custom(lambda module, hidden: hidden * module.scale * module.scratch, scale=torch.arange(8.0) / 8),
     "BatchNorm": {"module": lambda: mlp(nn.BatchNorm1d(8))},
     "LayerNorm and GroupNorm": {"module": lambda: mlp(nn.LayerNorm(8), nn.PReLU(), nn.GroupNorm(2, 8))},
@@ -208,6 +284,9 @@ BATCHED = {
         "each": lambda context: {"module": lambda: context and mlp(), "optimizer": lambda given: SGD(given, lr=context.replicas / 400)}
     },
     "random augmentation": {"data": Augmented, "module": lambda: mlp(nn.Dropout())},
+    "a dataset with its own generator": {"data": OwnGenerator},
+    "an optimizer factory with state": {"each": with_decay},
+    "FedProx with a tied parameter": {"module": Tied, "data": tokens, "share": "out.*", "proximal_mu": 1.0},
     "two kinds of clients": {"each": lambda context: {"optimizer": partial(SGD, lr=0.1 + context.index % 2 / 10)}},
 }
 
@@ -215,14 +294,14 @@ BATCHED = {
 @pytest.mark.parametrize("case", BATCHED)
 def test_each_client_gets_the_update_that_it_gets_in_turn(simulate, case):
     batched, alone = (simulate(entrypoint(**BATCHED[case]), batched=choice, epochs=1.6, rounds=[2]) for choice in (True, False))
-    assert (batched.reports[0].unbatched, batched.in_turn, alone.in_turn) == ((), 0, 7)
+    assert (batched.reports[0].unbatched, batched.in_turn, alone.in_turn) == ((), 1 + case.startswith("two kinds"), 7)  # the witnesses
     assert_close(batched, alone)
 
 
 def test_personal_layers_go_on_from_the_last_update_that_counted(simulate):
     create = entrypoint(module=lambda: mlp(nn.BatchNorm1d(8)), share="0.*", proximal_mu=0.5)
     batched, alone = (simulate(create, batched=choice, rounds=[1, 2, 2, 3]) for choice in (True, False))
-    assert batched.in_turn == 0
+    assert batched.in_turn == 4
     assert_close(batched, alone)
     assert batched.bodies[1] == batched.bodies[2] == simulate(create, batched=True, rounds=[1, 2], folder="again").bodies[1]
     assert simulate(create, batched=True, rounds=[3], folder="again").bodies == batched.bodies[3:]  # a new process
@@ -260,6 +339,36 @@ def test_other_clients_train_in_turn_and_the_report_says_why(simulate, reason):
     [given] = batched.reports[0].unbatched
     assert reason in given
     assert_close(batched, alone, tolerance=0)
+
+
+HIDDEN = {
+    "mixup": ("changes the loss", {"each": lambda _: mixup({"weight": 1.0}), "data": OwnGenerator}),
+    "mixup with a global variable": ("another loss or gradient", {"each": lambda _: mixup(), "data": OwnGenerator}),
+    "an annealed loss": ("changes the loss", {"each": lambda _: annealed()}),
+    "mixup except for the witness": (
+        "changes the loss",
+        {"each": lambda context: mixup({"weight": 1.0}) | ({"collate_fn": torch.utils.data.default_collate} if context.index == 2 else {})},
+    ),
+    "scheduled dropout": ("changes the loss", {"each": scheduled_dropout}),
+    "isinstance": ("another loss or gradient", {"forward": penalized, "loss": lambda loss, penalty: loss + 0.1 * penalty}),
+    "a rate in an attribute": (
+        "optimizers differ",
+        {"each": lambda context: {"optimizer": partial(lambda own, given: SGD(given, lr=own.value), Settings(context.index / 50))}},
+    ),
+    "a factor in an attribute": ("losses differ", {"each": lambda context: {"loss": Settings(context.index).scale}}),
+    "a random rate": ("draws random numbers", {"optimizer": lambda given: SGD(given, lr=random.uniform(0.01, 0.2))}),
+    "a rate from its own generator": ("optimizers differ", {"each": with_drawn_rate}),
+    "freezing": ("freezes parameters", {"optimizer": freezing}),
+    "a fallback with its own generator": ("depends on the data", {"data": OwnGenerator, **IN_TURN["depends on the data"]}),
+}
+
+
+@pytest.mark.parametrize("case", HIDDEN)
+def test_what_a_batch_would_miss_is_noticed_and_no_state_advances_twice(simulate, case):
+    reason, arguments = HIDDEN[case]
+    batched, alone = (simulate(entrypoint(**arguments), batched=choice, rounds=[1, 2]) for choice in (True, False))
+    assert_close(batched, alone)
+    assert reason in batched.reports[0].unbatched[0]
 
 
 def test_what_a_module_has_cached_in_earlier_rounds_does_not_change_the_batches(simulate):
@@ -302,24 +411,25 @@ def test_client_level_privacy_clips_the_same_updates(simulate):
     np.testing.assert_allclose(batched, alone, rtol=0, atol=1e-5)
 
 
-def test_a_nan_costs_only_its_own_client(simulate):
+@pytest.mark.parametrize("broken", [0, 5])  # 5 is the first witness
+def test_a_nan_costs_only_its_own_client(simulate, broken):
     def data(index):
         inputs, labels = rows(index, (2, 8, 8))
-        return inputs * (np.nan if index == 5 else 1), labels
+        return inputs * (np.nan if index == broken else 1), labels
 
     batched, alone = (simulate(entrypoint(module=cnn, data=data), batched=choice) for choice in (True, False))
-    assert (batched.reports[0].clients, batched.reports[0].clients_rejected, batched.in_turn) == (6, 1, 1)
+    assert (batched.reports[0].clients, batched.reports[0].clients_rejected, batched.in_turn) == (6, 1, 2)
     assert_close(batched, alone)
 
 
 def test_updates_pass_through_transforms_and_codecs(simulate):
     pipeline = Pipeline.of_job(welcome(compression="int8", clip_norm=0.01))
     batched = simulate(entrypoint(), batched=True, pipeline=pipeline, max_norm=0.011)
-    assert (batched.reports[0].clients, batched.in_turn) == (7, 0)
+    assert (batched.reports[0].clients, batched.in_turn) == (7, 1)
     assert simulate(entrypoint(), batched=True, max_norm=0.011).reports[0].clients_rejected == 7
 
 
-@pytest.mark.parametrize(("budget", "expected"), [(2**20, [7]), (9_000, [3, 3, 1]), (3_000, [])])
+@pytest.mark.parametrize(("budget", "expected"), [(2**20, [6]), (9_000, [3, 3]), (3_000, []), (100, [])])
 def test_the_size_of_a_batch_follows_from_its_memory(simulate, monkeypatch, budget, expected):
     sizes, train_batch = [], training.BatchTraining.train
     monkeypatch.setattr(trainer, "_CPU_BYTES", budget)

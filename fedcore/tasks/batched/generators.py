@@ -36,6 +36,10 @@ class ClientGenerators:
             if self._accelerator is not None:
                 self._accelerator.set_rng_state(accelerator, self._device)
         yield
+        self.save()
+
+    def save(self) -> None:
+        """Take the current states of the generators as this client's."""
         accelerator = None if self._accelerator is None else self._accelerator.get_rng_state(self._device)
         self._states = random.getstate(), np.random.get_state(), torch.get_rng_state(), accelerator  # noqa: NPY002 - as above
 

@@ -57,8 +57,10 @@ class Network:
         The original module's ``state_dict``, with one name for tied tensors.
     names : dict of str
         For each key of ``state_dict``, its name in ``tensors``.
-    trainable, nbytes : int
-        Number of trainable tensors, and the size of all.
+    trainable : list of str
+        Names of the trainable tensors.
+    nbytes : int
+        Size of all tensors.
     """
 
     def __init__(self, module: nn.Module, signature: Hashable) -> None:
@@ -68,7 +70,7 @@ class Network:
         first = {id(tensor): name for name, tensor in reversed(state.items())}
         self.names = {name: first[id(tensor)] for name, tensor in state.items()}
         self.tensors: Tensors = {name: state[name] for name in self.names.values()}
-        self.trainable = sum(tensor.requires_grad for tensor in self.tensors.values())
+        self.trainable = [name for name, tensor in self.tensors.items() if tensor.requires_grad]
         self.nbytes = sum(tensor.nbytes for tensor in self.tensors.values())
         self._signature, self._hash = signature, hash(signature)
         self._module = self._original = self._copy(module)

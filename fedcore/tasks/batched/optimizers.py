@@ -13,10 +13,11 @@ import torch
 from torch import Tensor
 
 from fedcore.tasks.batched.errors import NotBatchableError
+from fedcore.tasks.batched.generators import python_generators
 from fedcore.tasks.batched.signature import has_hooks
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from numpy.typing import NDArray
 
@@ -93,6 +94,40 @@ class StackedAdam:
 Rule: TypeAlias = StackedSgd | StackedAdam
 
 
+def create_optimizer(factory: Callable[[Iterable[Any]], torch.optim.Optimizer], parameters: Mapping[str, Tensor]) -> torch.optim.Optimizer:
+    """Call a client's optimizer factory with its trainable parameters, of any shapes and float dtypes.
+
+    Raises
+    ------
+    NotBatchableError
+        The factory draws from a global generator, or freezes or hooks a parameter, which is undone.
+    """
+    before = [(tensor, tensor.requires_grad, set(_hooks(tensor))) for tensor in parameters.values()]
+    generators, state = python_generators(), torch.get_rng_state()
+    optimizer = factory(parameters.values())
+    if any(not tensor.requires_grad or _hooks(tensor) for tensor in parameters.values()):
+        for tensor, requires_grad, hooks in before:
+            tensor.requires_grad_(requires_grad)
+            for key in _hooks(tensor).keys() - hooks:
+                del _hooks(tensor)[key]
+        raise NotBatchableError("the optimizer factory freezes parameters or registers hooks")
+    if python_generators() != generators or not torch.equal(torch.get_rng_state(), state):
+        raise NotBatchableError("the optimizer factory draws random numbers")
+    return optimizer
+
+
+def move_optimizer(optimizer: torch.optim.Optimizer, old: Iterable[Tensor], new: Iterable[Tensor]) -> torch.optim.Optimizer:
+    """Return an unused optimizer with ``new`` parameters in place of the ``old`` ones, which have the same order, shapes and dtypes."""
+    replacements = dict(zip(map(id, old), new, strict=True))
+    for group in optimizer.param_groups:
+        group["params"] = [replacements[id(parameter)] for parameter in group["params"]]
+    return optimizer
+
+
+def _hooks(tensor: Tensor) -> dict[int, Any]:
+    return tensor._backward_hooks or {}  # noqa: SLF001 - PyTorch has no public way to list them
+
+
 def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Rule]:
     """Return how a new optimizer updates each of these parameters, by name. Those that it does not have are left out.
 
@@ -119,10 +154,11 @@ def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor
             raise NotBatchableError(f"the optimizer has the unknown setting {min(unknown)}")
         if any(isinstance(value, Tensor) for value in (*settings.values(), *settings.get("betas", ()))):
             raise NotBatchableError("a setting of the optimizer is a tensor")
+        common = rule(**settings)
         for parameter in group["params"]:
             if id(parameter) not in names or names[id(parameter)] in rules:
                 raise NotBatchableError("the optimizer has a parameter twice, or one that is not the module's")
-            rules[names[id(parameter)]] = rule(**settings)
+            rules[names[id(parameter)]] = common
     return rules
 
 

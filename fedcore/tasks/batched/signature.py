@@ -25,6 +25,8 @@ from fedcore.tasks.torch import hash_tensors
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable
 
+    from fedcore.tasks.torch import Recipe
+
 _VALUES = (type(None), bool, int, str, bytes, range, type, Enum, PurePath, torch.dtype, torch.device, np.dtype)
 _MAX_ITEMS, _MAX_BYTES = 10_000, 2**20
 """Limit the time that is spent on a function whose closure holds a dataset."""
@@ -43,6 +45,11 @@ def signature(value: object, subject: str) -> Hashable:
         return _Describer(subject).describe(value)
     except (ValueError, TypeError, RecursionError) as error:  # such as a variable that has no value yet, or an array of strings
         raise NotBatchableError(f"{subject} refers to something that cannot be compared between clients") from error
+
+
+def loss_signature(recipe: Recipe) -> Hashable:
+    """Return the signature of a client's forward function and loss. Raises like `signature`."""
+    return signature((recipe.forward, recipe.loss), "the loss or forward function")
 
 
 def module_signature(module: nn.Module) -> Hashable:
@@ -88,15 +95,20 @@ class _Describer:
         if isinstance(value, (float, complex, np.generic, slice)):
             return type(value), repr(value)  # NaN is not equal to itself
         if isinstance(value, (tuple, list, set, frozenset)):
-            return type(value), self._each(value)
+            return type(value), self._each(value), self._attributes(value)
         if isinstance(value, dict):
-            return type(value), self._each(value), self._each(value.values())
+            return type(value), self._each(value), self._each(value.values()), self._attributes(value)
         if isinstance(value, (Tensor, np.ndarray)):
             return self._constant(value)
         if id(value) in self.seen:
             return self.seen[id(value)][0]
         self.seen[id(value)] = len(self.seen), value
         return self._module(value) if isinstance(value, nn.Module) else self._object(value)
+
+    def _attributes(self, container: object) -> Hashable:
+        """Describe what an instance of a container's subclass holds besides its items."""
+        attributes = getattr(container, "__dict__", None)
+        return self.describe(attributes) if attributes and attributes is not container else None
 
     def _each(self, values: Iterable[Any]) -> Hashable:
         described = []

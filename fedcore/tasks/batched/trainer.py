@@ -9,6 +9,7 @@ import math
 import sys
 import time
 from collections import OrderedDict
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -17,13 +18,15 @@ import torch
 
 from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.batched.network import Network
-from fedcore.tasks.batched.optimizers import read_rules
-from fedcore.tasks.batched.signature import has_hooks, isolated_copy, module_signature, signature
+from fedcore.tasks.batched.optimizers import create_optimizer, move_optimizer, read_rules
+from fedcore.tasks.batched.signature import has_hooks, isolated_copy, loss_signature, module_signature, signature
 from fedcore.tasks.batched.training import BatchTraining, Member
+from fedcore.tasks.batched.witness import CHANGED, Witness, has_code_between_steps, replacing
 from fedcore.tasks.torch import TorchTask
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
+    from contextlib import AbstractContextManager
 
     from fedcore.tasks.batched.network import Trace
     from fedcore.tasks.batched.optimizers import Rule
@@ -38,6 +41,7 @@ _WAITING_CLIENTS, _WAITING_BYTES = 256, 512 * 2**20
 """Maximum number of clients that wait for their batch, and the size of their modules and data."""
 _KEPT = 8
 """Number of modules that are kept for later clients."""
+_TOO_LARGE = "the module and its activations are too large for a batch"
 _TRAINING_METHODS = frozenset(name for name in vars(TorchTask) if not name.startswith("__"))
 
 
@@ -54,6 +58,12 @@ class _Waiting(NamedTuple):
     client: Any
     task: TorchTask
     member: Member
+    own_optimizer: AbstractContextManager[None]
+    """Keeps training in turn from calling an optimizer factory that may have state a second time."""
+
+    def in_turn(self) -> Iterator[Any]:
+        with self.own_optimizer:
+            yield self.client
 
 
 class BatchTrainer:
@@ -90,17 +100,16 @@ class BatchTrainer:
             A batch does not fit. Training it in turn instead would make the result depend on free memory.
         """
         waiting: dict[_Kind, list[_Waiting]] = {}
-        rules: dict[Hashable, tuple[tuple[str, Rule], ...]] = {}
         count = size = 0
         for client, task, work in clients:
             try:
                 recipe = _recipe(task)
-                kind = self._kind(task, recipe, rules)
+                kind, own_optimizer = self._kind(task, recipe)
             except Exception as error:  # noqa: BLE001 - if the task is at fault, it raises the error again in its turn
                 self._explain(error)
                 yield client
                 continue
-            waiting.setdefault(kind, []).append(_Waiting(client, task, Member(recipe, work)))
+            waiting.setdefault(kind, []).append(_Waiting(client, task, Member(recipe, work), own_optimizer))
             count, size = count + 1, size + (recipe.data_bytes or 0) + kind.modules.nbytes
             if count == _WAITING_CLIENTS or size >= _WAITING_BYTES:
                 if count == 1:
@@ -117,40 +126,57 @@ class BatchTrainer:
             if other := next((other for other in waiting if other is not kind), None):
                 part = next(name for name, one, two in zip(_Kind._fields, kind, other, strict=True) if one != two)
                 self._fall_back(f"their {part} differ", None)
-            yield group[0].client
+            yield from group[0].in_turn()
 
     def _train_group(self, kind: _Kind, group: list[_Waiting], weights: Weights) -> Iterator[Any]:
-        done = 0
-        for results in self._results(kind, [one.member for one in group], weights):
-            for (client, task, _), result in zip(group[done:], results, strict=False):
-                task.trained_ahead = result
-                try:
-                    yield client
-                finally:
-                    task.trained_ahead = None
+        """Train a witness in turn, and then the others in batches. The largest clients come first in ``group``."""
+        witness, recipe = None, self._common_recipe(kind, group[0].member.recipe)
+        while recipe is not None and group and (witness is None or not (witness.steps or witness.error)):
+            # The largest client shows the most side effects. If there can be none, a typical one costs less.
+            chosen = group.pop(next((row for row, one in enumerate(group) if has_code_between_steps(one.member.recipe)), len(group) // 2))
+            witness = Witness(chosen.member.recipe, dict(kind.optimizers))
+            with replacing(chosen.task, "_backward", witness.backward):
+                yield from chosen.in_turn()
+        done, members = 0, [one.member for one in group]
+        for results in self._results(kind, recipe, witness, members, weights) if recipe and witness and members else ():
+            for one, result in zip(group[done:], results, strict=False):
+                with replacing(one.task, "trained_ahead", result):
+                    yield from one.in_turn()
             done += len(results)
-        yield from (one.client for one in group[done:])
+        for one in group[done:]:
+            yield from one.in_turn()
 
-    def _results(self, kind: _Kind, members: list[Member], weights: Weights) -> Iterator[list[TrainedAhead | None]]:
-        """Yield the results of each batch, until one cannot be trained."""
-        recipe, rules = members[0].recipe, dict(kind.optimizers)
+    def _common_recipe(self, kind: _Kind, recipe: Recipe) -> Recipe | None:
+        """Return the recipe for the batches, or None if there can be none."""
         try:
             if any(has_hooks(sys.modules[owner.__module__]) for owner in (torch.nn.Module, torch.optim.Optimizer)):
                 raise NotBatchableError("PyTorch has global hooks")  # noqa: TRY301 - handled like the other reasons
+            if 4 * sum(kind.modules.tensors[name].nbytes for name in kind.modules.trainable) > _budget(recipe):  # two, with gradients
+                raise NotBatchableError(_TOO_LARGE)  # noqa: TRY301 - as above
             forward, loss = isolated_copy((recipe.forward, recipe.loss))  # if they turn out to keep state, the client's own is untouched
-            recipe = recipe._replace(forward=forward, loss=loss)
-            training = BatchTraining(kind.modules, rules, recipe, weights, _cached(self._traces, (kind.modules, kind.losses), dict))
-            capacity = (_CPU_BYTES if recipe.device.type == "cpu" else _GPU_BYTES) // max(training.client_bytes(members[0]), 1)
+        except Exception as error:  # noqa: BLE001 - as in `train`
+            self._explain(error)
+            return None
+        return recipe._replace(forward=forward, loss=loss)
+
+    def _results(
+        self, kind: _Kind, recipe: Recipe, witness: Witness, members: list[Member], weights: Weights
+    ) -> Iterator[list[TrainedAhead | None]]:
+        """Yield the results of each batch, until one cannot be trained."""
+        try:
+            traces = _cached(self._traces, (kind.modules, kind.losses), dict)
+            training = BatchTraining(kind.modules, dict(kind.optimizers), recipe, weights, traces)
+            _verify(training, witness, kind, recipe)
+            capacity = _budget(recipe) // max(training.client_bytes(witness.steps[0], members[0].recipe.samples), 1)
             if capacity < 2:
-                self._fall_back("the module and its activations are too large for a batch", None)
+                self._fall_back(_TOO_LARGE, None)
                 return
             size = math.ceil(len(members) / math.ceil(len(members) / capacity))
             for start in range(0, len(members), size):
                 began = time.monotonic()
                 results = training.train(members[start : start + size])
                 self.seconds += time.monotonic() - began
-                if signature((recipe.forward, recipe.loss), "the loss or forward function") != kind.losses:
-                    raise NotBatchableError("the loss or forward function keeps state")  # noqa: TRY301 - as above
+                _check_stateless(kind, recipe)
                 if None in results and not members[0].work.superseded():
                     # Some kernels multiply the other clients' values by zero, which would spread a NaN.
                     self._fall_back("their results in a batch were not finite", None)
@@ -171,28 +197,52 @@ class BatchTrainer:
         else:
             self._fall_back(f"training them with torch.func.vmap raised {type(error).__name__}; see the worker's log", error)
 
-    def _kind(self, task: TorchTask, recipe: Recipe, rules: dict[Hashable, tuple[tuple[str, Rule], ...]]) -> _Kind:
-        """Return what a client must have in common with others. ``rules`` is a cache for this round."""
-        losses = signature((recipe.forward, recipe.loss), "the loss or forward function")
+    def _kind(self, task: TorchTask, recipe: Recipe) -> tuple[_Kind, AbstractContextManager[None]]:
+        """Return what a client must have in common with others, and its `_Waiting.own_optimizer`."""
+        losses = loss_signature(recipe)
         if task not in self._by_task:
             factory = _signature_or_none(recipe.module_factory) if recipe.shared is None else None
             # Creating a module takes longer than training it in a batch, so equal factories are called only once.
             create = partial(self._network, recipe)
             self._by_task[task] = create() if factory is None else _cached(self._by_factory, factory, create), factory is None
         network, has_own = self._by_task[task]
-        key = network, _signature_or_none(recipe.optimizer_factory)
-        if key[1] is None or key not in rules:
-            source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors  # the factory may refer to its module
-            trainable = {name: source[name] for name, tensor in network.tensors.items() if tensor.requires_grad}
-            rules[key] = tuple(read_rules(recipe.optimizer_factory(trainable.values()), trainable).items())
-        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules[key]) < network.trainable:
+        source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors  # the factory may refer to its module
+        trainable = {name: source[name] for name in network.trainable}
+        before = _signature_or_none(recipe.optimizer_factory)
+        optimizer = create_optimizer(recipe.optimizer_factory, trainable)
+        rules = tuple(read_rules(optimizer, trainable).items())
+        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules) < len(trainable):
             raise NotBatchableError("the optimizer leaves out parameters that are not frozen")
-        return _Kind(network, losses, rules[key], (recipe.batch_size, recipe.clip_norm, recipe.proximal_mu, recipe.device, recipe.shared))
+        kind = _Kind(network, losses, rules, (recipe.batch_size, recipe.clip_norm, recipe.proximal_mu, recipe.device, recipe.shared))
+        if before is not None and _signature_or_none(recipe.optimizer_factory) == before:
+            return kind, nullcontext()
+        return kind, replacing(task, "_make_optimizer", partial(move_optimizer, optimizer, trainable.values()))
 
     def _network(self, recipe: Recipe) -> Network:
         module = recipe.unused_module()
         described = module_signature(module)
         return _cached(self._networks, described, lambda: Network(module, described))
+
+
+def _verify(training: BatchTraining, witness: Witness, kind: _Kind, recipe: Recipe) -> None:
+    """Raise an error unless a batch computes what the witness did."""
+    if witness.error is not None:
+        raise witness.error
+    matches = all(training.reproduces(step) for step in witness.steps)
+    _check_stateless(kind, recipe)
+    if witness.has_changed:
+        raise NotBatchableError(CHANGED)
+    if not matches:
+        raise NotBatchableError("a batch gives another loss or gradient than training in turn")
+
+
+def _check_stateless(kind: _Kind, recipe: Recipe) -> None:
+    if loss_signature(recipe) != kind.losses:
+        raise NotBatchableError("the loss or forward function keeps state")
+
+
+def _budget(recipe: Recipe) -> int:
+    return _CPU_BYTES if recipe.device.type == "cpu" else _GPU_BYTES
 
 
 def _recipe(task: TorchTask) -> Recipe:

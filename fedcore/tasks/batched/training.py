@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.batched.generators import ClientGenerators
 from fedcore.tasks.batched.network import shapes, stack
+from fedcore.tasks.batched.signature import loss_signature
+from fedcore.tasks.batched.witness import CHANGED, has_code_between_steps
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.torch import TrainedAhead
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.batched.network import Network, Tensors, Trace
     from fedcore.tasks.batched.optimizers import Rule
+    from fedcore.tasks.batched.witness import Step
     from fedcore.tasks.task import Weights, Work
     from fedcore.tasks.torch import Recipe
 
@@ -46,6 +49,7 @@ class _Progress:
         self._indices = Batches(self.recipe.samples, self.recipe.batch_size, member.work.epochs, member.work.seed)
         self._loaded = self.recipe.load(self._indices, member.work.seed)
         self.generators = ClientGenerators(member.work.seed, self.recipe.device)
+        self._losses = loss_signature(self.recipe) if has_code_between_steps(self.recipe) else None
         self.done, self.seen, self.count = -1, 0, 0
         self.batch: Any = None
         self.shapes: Hashable = None
@@ -60,6 +64,8 @@ class _Progress:
         else:
             self.count, self.batch = next(self._loaded, (0, None))
         self.shapes = shapes(self.batch) if self.count else None
+        if self.count and self._losses is not None and loss_signature(self.recipe) != self._losses:
+            raise NotBatchableError(CHANGED)
 
     def factor(self) -> float:
         schedule = self.recipe.schedule
@@ -94,13 +100,28 @@ class BatchTraining:
         self._trainable = [name for name, tensor in tensors.items() if tensor.requires_grad]
         self._stacked = [name for name, tensor in tensors.items() if tensor.requires_grad or not isinstance(tensor, nn.Parameter)]
         self._common = {name: tensor for name, tensor in self._start.items() if name not in self._stacked}
+        self._is_contiguous = all(self._start[name].is_contiguous() for name in self._stacked)
+        """Whether the rows of the stacks have the module's memory layout, on which dropout masks depend."""
         self._changes = self._count_changes()
 
-    def client_bytes(self, member: Member) -> int:
-        """Return an estimate of the memory that each client of a batch needs, if none has larger batches than this one."""
+    def reproduces(self, step: Step) -> bool:
+        """Return whether a batch gives the loss and the gradients of a step that was taken in turn."""
+        trace = self._trace(step.batch, shapes(step.batch))
+        stacks = {name: step.tensors[name].unsqueeze(0).contiguous() for name in self._stacked}
+        leaves = {name: stacks[name].requires_grad_() for name in self._rules}
+        losses = self._network.losses(self._recipe.objective, stacks, self._common, [step.batch], trace, [step.generators])
+        self._check_unchanged()
+        gradients: Sequence[Tensor | None] = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
+        return step.matches(
+            losses.item(), {name: one[0].to_dense() for name, one in zip(leaves, gradients, strict=True) if one is not None}
+        )
+
+    def client_bytes(self, step: Step, samples: int) -> int:
+        """Estimate from a step the memory that each client of a batch needs, if none has more than ``samples``."""
         copies = {name: 2 + (self._rules[name].slots if name in self._rules else 0) for name in self._trainable}
         tensors = sum(self._start[name].nbytes * copies.get(name, 1) for name in self._stacked)
-        return tensors + 2 * self._trace(_Progress(member)).saved_bytes  # the activations, and their gradients
+        saved = self._trace(step.batch, shapes(step.batch)).saved_bytes * min(samples, self._recipe.batch_size) // step.count
+        return tensors + 2 * saved  # the activations, and their gradients
 
     def train(self, members: Sequence[Member]) -> list[TrainedAhead | None]:
         """Return each client's result; None if it is not finite, or if the work was superseded. Larger clients should come first."""
@@ -164,13 +185,14 @@ class BatchTraining:
         """Return the clients' losses, and the stacked gradients of the parameters that these depend on."""
         leaves = {name: tensors[name].detach().requires_grad_() for name in self._trainable}
         objective, first = self._recipe.objective, clients[0]
-        if len(clients) == 1:  # faster without vmap
+        if len(clients) == 1 and self._is_contiguous:  # faster without vmap
             with first.generators.active():
                 own = {name: values.squeeze(0) for name, values in (tensors | leaves).items()}
                 losses = self._network.loss(objective, own | self._common, first.batch).unsqueeze(0)
         else:
             batches, generators = [client.batch for client in clients], [client.generators for client in clients]
-            losses = self._network.losses(objective, tensors | leaves, self._common, batches, self._trace(first), generators)
+            trace = self._trace(first.batch, first.shapes)
+            losses = self._network.losses(objective, tensors | leaves, self._common, batches, trace, generators)
         gradients: Sequence[Tensor | None] = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         return losses.detach(), {name: gradient for name, gradient in zip(leaves, gradients, strict=True) if gradient is not None}
 
@@ -185,16 +207,16 @@ class BatchTraining:
             for name, gradient in gradients.items():
                 gradients[name] = gradient * scales.to(gradient.dtype).view(-1, *[1] * (gradient.ndim - 1))
 
-    def _trace(self, client: _Progress) -> Trace:
-        if client.shapes not in self._traces:
+    def _trace(self, batch: Any, key: Hashable) -> Trace:
+        if key not in self._traces:
             if len(self._traces) >= _MAX_TRACES:
                 self._traces.clear()
             tensors = {name: self._start[name].clone().requires_grad_(name in self._trainable) for name in self._stacked}
-            batch = stack([client.batch], lambda parts: parts[0].clone())
+            batch = stack([batch], lambda parts: parts[0].clone())
             trace = self._network.trace(self._recipe.objective, tensors | self._common, batch)
             self._check_unchanged()
-            self._traces[client.shapes] = trace
-        return self._traces[client.shapes]
+            self._traces[key] = trace
+        return self._traces[key]
 
     def _count_changes(self) -> int:
         return sum(tensor._version for tensor in self._common.values())  # noqa: SLF001 - counts the changes in place
