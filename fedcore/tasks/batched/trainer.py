@@ -11,7 +11,7 @@ import time
 from collections import OrderedDict
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.torch import Recipe, TrainedAhead
 
 _T = TypeVar("_T")
+_Rules: TypeAlias = "tuple[tuple[str, Rule], ...]"
 
 _CPU_BYTES, _GPU_BYTES = 64 * 2**20, 2 * 2**30
 """Memory for the tensors, gradients, optimizer state and activations of a batch. On a CPU, larger batches are no faster."""
@@ -50,7 +51,7 @@ class _Kind(NamedTuple):
 
     modules: Network
     losses: Hashable
-    optimizers: tuple[tuple[str, Rule], ...]
+    optimizers: _Rules
     settings: Hashable
 
 
@@ -100,11 +101,12 @@ class BatchTrainer:
             A batch does not fit. Training it in turn instead would make the result depend on free memory.
         """
         waiting: dict[_Kind, list[_Waiting]] = {}
+        known: dict[Hashable, tuple[object, _Rules]] = {}
         count = size = 0
         for client, task, work in clients:
             try:
                 recipe = _recipe(task)
-                kind, own_optimizer = self._kind(task, recipe)
+                kind, own_optimizer = self._kind(task, recipe, known)
             except Exception as error:  # noqa: BLE001 - if the task is at fault, it raises the error again in its turn
                 self._explain(error)
                 yield client
@@ -197,26 +199,37 @@ class BatchTrainer:
         else:
             self._fall_back(f"training them with torch.func.vmap raised {type(error).__name__}; see the worker's log", error)
 
-    def _kind(self, task: TorchTask, recipe: Recipe) -> tuple[_Kind, AbstractContextManager[None]]:
-        """Return what a client must have in common with others, and its `_Waiting.own_optimizer`."""
+    def _kind(
+        self, task: TorchTask, recipe: Recipe, known: dict[Hashable, tuple[object, _Rules]]
+    ) -> tuple[_Kind, AbstractContextManager[None]]:
+        """Return what a client must have in common with others, and its `_Waiting.own_optimizer`.
+
+        ``known`` holds this round's optimizer factories without state, and their rules. Only the very same object is not called again.
+        """
         losses = loss_signature(recipe)
         if task not in self._by_task:
-            factory = _signature_or_none(recipe.module_factory) if recipe.shared is None else None
+            described = _signature_or_none(recipe.module_factory) if recipe.shared is None else None
             # Creating a module takes longer than training it in a batch, so equal factories are called only once.
             create = partial(self._network, recipe)
-            self._by_task[task] = create() if factory is None else _cached(self._by_factory, factory, create), factory is None
+            self._by_task[task] = create() if described is None else _cached(self._by_factory, described, create), described is None
         network, has_own = self._by_task[task]
-        source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors  # the factory may refer to its module
-        trainable = {name: source[name] for name in network.trainable}
-        before = _signature_or_none(recipe.optimizer_factory)
-        optimizer = create_optimizer(recipe.optimizer_factory, trainable)
-        rules = tuple(read_rules(optimizer, trainable).items())
-        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules) < len(trainable):
+        factory = recipe.optimizer_factory
+        before = _signature_or_none(factory)
+        called, rules = known.get((network, before), (None, ()))
+        own_optimizer: AbstractContextManager[None] = nullcontext()
+        if called is not factory:
+            source = recipe.module().state_dict(keep_vars=True) if has_own else network.tensors  # the factory may refer to its module
+            trainable = {name: source[name] for name in network.trainable}
+            optimizer = create_optimizer(factory, trainable)
+            rules = tuple(read_rules(optimizer, trainable).items())
+            if before is not None and _signature_or_none(factory) == before:
+                known[network, before] = factory, rules
+            else:
+                own_optimizer = replacing(task, "_make_optimizer", partial(move_optimizer, optimizer, trainable.values()))
+        if (recipe.clip_norm is not None or recipe.proximal_mu) and len(rules) < len(network.trainable):
             raise NotBatchableError("the optimizer leaves out parameters that are not frozen")
-        kind = _Kind(network, losses, rules, (recipe.batch_size, recipe.clip_norm, recipe.proximal_mu, recipe.device, recipe.shared))
-        if before is not None and _signature_or_none(recipe.optimizer_factory) == before:
-            return kind, nullcontext()
-        return kind, replacing(task, "_make_optimizer", partial(move_optimizer, optimizer, trainable.values()))
+        settings = recipe.batch_size, recipe.clip_norm, recipe.proximal_mu, recipe.device, recipe.shared
+        return _Kind(network, losses, rules, settings), own_optimizer
 
     def _network(self, recipe: Recipe) -> Network:
         module = recipe.unused_module()
