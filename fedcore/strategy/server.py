@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 from pydantic import TypeAdapter
@@ -93,7 +93,10 @@ def serve(entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: 
     with suppress(EntrypointError):  # while the workers start; the first step reports an error
         load_strategy(entrypoint, job_dir)
     while True:
-        future, call = calls.get()
+        try:  # with a timeout, because a signal that arrives just before the wait, or in another thread, does not end it
+            future, call = calls.get(timeout=_POLL_SECONDS)
+        except Empty:
+            continue
         future.set_result(call())
         del future, call
 
