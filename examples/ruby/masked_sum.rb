@@ -98,7 +98,7 @@ class MaskedSum
 
   private
 
-  def terms_of(welcome) = hash_terms(welcome.except("session", "index", "heartbeat_seconds", "inline_limit_bytes"))
+  def terms_of(welcome) = hash_terms(welcome.except("session", "index", "heartbeat_seconds", "inline_limit_bytes", "resumable_uploads"))
 
   def hash_terms(value)
     sha256(

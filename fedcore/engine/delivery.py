@@ -100,7 +100,7 @@ class Delivery(Engine):
         for site in self._sites:
             if final.away.isdisjoint(slots := self._slots(site)):
                 self._waiting.discard(site.name)
-                workers = tuple(self.members.names[index] for index in slots if index not in final.unfinished)
+                workers = [self.members.names[index] for index in slots if index not in final.unfinished]
                 self.state.record(ModelDelivered(site=site.name, workers=workers))
         if not self._sites or now >= self._until:
             self.state.stop(*self._end)

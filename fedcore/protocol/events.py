@@ -567,7 +567,7 @@ class ModelDelivered(Event):
 
     event: Literal["model_delivered"] = "model_delivered"
     site: str
-    workers: tuple[str, ...]
+    workers: list[str]
 
 
 LogEvent: TypeAlias = (

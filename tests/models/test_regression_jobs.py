@@ -74,7 +74,7 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
     assert_equal(record, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
     assert set(files) == {"coefficients.csv", "fit.csv", "forest_plot.svg"}
     assert run("glm", MASKED)[1] == files
-    disturbed, same = run("glm", faults=Faults(worker_crashes={20}, coordinator_crashes={35}))
+    disturbed, same = run("glm", faults=Faults(worker_crashes={10}, coordinator_crashes={18}))
     assert same == files
     assert any(event["event"] == "coordinator_resumed" for event in disturbed.events)
     assert any(event["event"] == "worker_registered" and event["attempt"] > 1 for event in disturbed.events)

@@ -18,7 +18,6 @@ _DEFAULTS = {
     float: 1.0,
     str: "x",
     list[str]: ["x"],
-    tuple[str, ...]: ("x",),
     Mapping[str, float]: {},
     Outcome: "full",
     Result: "accepted",

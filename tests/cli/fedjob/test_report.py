@@ -197,7 +197,7 @@ def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl,
     write_run(tmp_path / "volume", first_round)
     (tmp_path / "volume/versions").mkdir()
     for name in ("000001.json", "000001.safetensors"):
-        (tmp_path / "volume/versions" / name).write_bytes(b"weights")
+        (tmp_path / "volume/versions" / name).write_bytes(b"{}" if name.endswith(".json") else b"weights")
     with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
         copy.commit()
     monkeypatch.setattr("fedcore.cli.fedjob.report.can_draw", lambda: False)
