@@ -30,7 +30,7 @@ class Release:
 
     def pods(self, template=None, **fields):
         job = make_job({"workers.template": {"spec": template or {}}}, **{"namespace": self.jobs, **fields})
-        return dry_run_manifests(job, SETTINGS)
+        return [manifest for manifest in dry_run_manifests(job, SETTINGS) if manifest["kind"] == "Pod"]
 
 
 @pytest.fixture(scope="module")
