@@ -100,7 +100,7 @@ nav:
       - Lock file: decisions/requirements-lock.md
   - Measurements:
       - Overview: measurements/README.md
-      - What a round costs: benchmarks.md
+      - Benchmarks: benchmarks.md
       - On a cluster: measurements/cluster.md
       - Monitoring and reports: measurements/observability.md
       - The paper's figures: paper.md
