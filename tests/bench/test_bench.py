@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench.table import render
+from support.programs import leave_out
 
 pytestmark = pytest.mark.linux
 
@@ -46,8 +47,9 @@ def test_against_another_checkout():
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts file systems")
 def test_a_study_survives_random_faults():
+    if os.geteuid() != 0:
+        leave_out("only root mounts file systems")
     found = bench("soak", "--rounds", 100, "--faults", 8, timeout=1800)
     assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 3)
 

@@ -12,6 +12,7 @@ from safetensors.numpy import load_file
 from fedcore.auth.tokens import make_token
 from fedcore.version import build_version
 from support.coordinator import KEY, start_coordinator, stop_coordinator
+from support.programs import leave_out
 from support.runs import JOB, TASK
 
 pytestmark = pytest.mark.long
@@ -32,7 +33,7 @@ def earlier(tmp_path_factory):
     folder = tmp_path_factory.mktemp("earlier")
     archive = subprocess.run(["git", "archive", COMMIT, "fedcore"], cwd=Path(__file__).parents[2], capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit {COMMIT}")
+        leave_out(f"this checkout lacks the commit {COMMIT}")
     subprocess.run(["tar", "x"], input=archive.stdout, cwd=folder, check=True)
     return os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{TASK.parent}"}
 
