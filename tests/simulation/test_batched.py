@@ -82,6 +82,27 @@ def cnn():
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(64, 3))
 
 
+class Convolutional(nn.Module):
+    """Passes the output of a convolution, of shape (batch, 4, 6, 6), through ``change(self, hidden)``."""
+
+    def __init__(self, change, part):
+        super().__init__()
+        self.first, self.last, self.change, self.part = nn.Conv2d(2, 4, 3), nn.Linear(36, 3), change, part
+
+    def forward(self, inputs):
+        hidden = functional.max_pool2d(self.change(self, self.first(inputs)), 2)
+        return self.last(hidden.view(len(hidden), -1))
+
+
+def convolutional(change=lambda module, hidden: module.part(hidden), part=nn.Identity):
+    return {"module": lambda: Convolutional(change, part()), "data": partial(rows, shape=(2, 8, 8))}
+
+
+def scale_through_view(_module, hidden):
+    hidden.view(len(hidden), -1).mul_(1.00002)  # too little for the witness to notice
+    return 50 * hidden
+
+
 def with_frozen_part():
     return nn.Sequential(nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Dropout()).requires_grad_(False), mlp())
 
@@ -270,6 +291,19 @@ BATCHED = {
         "data": partial(rows, shape=(2, 8, 8)),
         "share": "7.*",
     },
+    "a residual block": convolutional(
+        lambda module, hidden: module.part(hidden).add_(hidden).relu_(),
+        lambda: nn.Sequential(nn.Conv2d(4, 4, 3, padding="same", dilation=2, bias=False), nn.BatchNorm2d(4)),
+    ),
+    "normalized images": convolutional(part=lambda: nn.Sequential(nn.GroupNorm(2, 4), nn.InstanceNorm2d(4), nn.LocalResponseNorm(2))),
+    "a frozen convolution": convolutional(part=lambda: nn.Conv2d(4, 4, 1).requires_grad_(False)),
+    "strides and padding": convolutional(part=lambda: nn.Conv2d(4, 4, (3, 1), (2, 1), (4, 0), groups=4, padding_mode="reflect")),
+    "concatenated channels": convolutional(lambda _, hidden: torch.cat([hidden[:, 2:], functional.avg_pool2d(hidden, 3, 1, 1)[:, :2]], 1)),
+    "one image at a time": convolutional(lambda module, hidden: torch.stack([*map(module.part, hidden)]), lambda: nn.Conv2d(4, 4, 1)),
+    "a linear layer on images": convolutional(part=lambda: nn.Sequential(nn.Linear(6, 6, bias=False), nn.ReLU(inplace=True))),
+    "an ignored class": {"loss": nn.CrossEntropyLoss(ignore_index=1, label_smoothing=0.2), "batch_size": 14},
+    "soft labels": {"loss": lambda output, target: functional.cross_entropy(output, torch.eye(3)[target] * 0.7 + 0.1)},
+    "a sum of losses": {"loss": nn.CrossEntropyLoss(reduction="sum")},
     "a constant attribute": custom(lambda module, hidden: hidden * module.scale * module.scratch, scale=torch.arange(8.0) / 8),
     "BatchNorm": {"module": lambda: mlp(nn.BatchNorm1d(8))},
     "LayerNorm and GroupNorm": {"module": lambda: mlp(nn.LayerNorm(8), nn.PReLU(), nn.GroupNorm(2, 8))},
@@ -296,6 +330,14 @@ def test_each_client_gets_the_update_that_it_gets_in_turn(simulate, case):
     batched, alone = (simulate(entrypoint(**BATCHED[case]), batched=choice, epochs=1.6, rounds=[2]) for choice in (True, False))
     assert (batched.reports[0].unbatched, batched.in_turn, alone.in_turn) == ((), 1 + case.startswith("two kinds"), 7)  # the witnesses
     assert_close(batched, alone)
+
+
+def test_a_change_through_a_view_reaches_the_output_of_a_convolution(simulate):
+    create = entrypoint(**convolutional(scale_through_view), optimizer=partial(SGD, lr=0.0), loss=lambda output, _: output.square().mean())
+    batched, alone = (simulate(create, batched=choice) for choice in (True, False))
+    assert batched.in_turn == 1
+    for key, update in alone.updates.items():
+        assert batched.updates[key]["loss"] == pytest.approx(update["loss"], rel=5e-6)
 
 
 def test_personal_layers_go_on_from_the_last_update_that_counted(simulate):

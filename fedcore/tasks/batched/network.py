@@ -19,6 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.batched.generators import python_generators
+from fedcore.tasks.batched.layers import LayoutTrial, StackedLayers
 from fedcore.tasks.batched.signature import module_signature
 from fedcore.tasks.torch_indexing import CHECKED_INDEXING
 
@@ -46,6 +47,8 @@ class Trace:
     saved_bytes: int = 0
     """Size of the activations that are kept for the backward pass."""
     has_indexing: bool = False
+    channels_last: bool = False
+    """Whether `StackedLayers` may change the layout of activations."""
 
 
 class Network:
@@ -118,8 +121,9 @@ class Network:
         def count(tensor: Tensor) -> None:
             saved[tensor.data_ptr()] = tensor.detach()  # keeps its address from being reused
 
-        with torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed), _Tracing(trace):
+        with torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed), LayoutTrial() as trial, _Tracing(trace):
             self.loss(objective, tensors, batch)
+        trace.channels_last = trial.allows_copies()
         own = {tensor.data_ptr() for tensor in tensors.values()}
         trace.saved_bytes = sum(tensor.nbytes for address, tensor in saved.items() if address not in own)
         return trace
@@ -137,13 +141,14 @@ class Network:
 
         ``stacks`` have a first axis of clients, and ``common`` holds the other tensors. All ``batches`` have the same shapes.
         """
-        masks = []
+        masks, on_cpu = [], all(values.is_cpu for values in stacks.values())
         for own in generators if trace.dropouts else ():
             with own.active():
                 masks.append([draw() for draw in trace.dropouts])
 
         def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
-            with _Replaying(iter(own_masks)) if trace.dropouts or trace.has_indexing else nullcontext():
+            layers = StackedLayers(channels_last=trace.channels_last) if on_cpu else nullcontext()
+            with layers, _Replaying(iter(own_masks)) if trace.dropouts or trace.has_indexing else nullcontext():
                 return self.loss(objective, tensors | common, batch)
 
         before = python_generators()

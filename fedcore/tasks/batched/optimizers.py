@@ -164,7 +164,7 @@ def read_rules(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor
 
 def _per_client(numbers: Numbers, like: Tensor) -> Tensor | float:
     """Return a number for each client, in a form that broadcasts against their stack."""
-    if (numbers == numbers[0]).all():
+    if len(set(numbers.tolist())) == 1:
         return float(numbers[0])
     return torch.tensor(numbers, dtype=like.dtype, device=like.device).view(-1, *[1] * (like.ndim - 1))
 

@@ -22,7 +22,7 @@ from fedcore.tasks.batches import Batches
 from fedcore.tasks.torch import TrainedAhead
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Sequence
+    from collections.abc import Hashable, Iterable, Sequence
 
     from fedcore.tasks.batched.network import Network, Tensors, Trace
     from fedcore.tasks.batched.optimizers import Rule
@@ -70,6 +70,24 @@ class _Progress:
     def factor(self) -> float:
         schedule = self.recipe.schedule
         return 1.0 if schedule is None else schedule(self._round - 1 + self.done / len(self._indices))
+
+
+class _Rows:
+    """Some rows of the stacks, in ascending order."""
+
+    def __init__(self, rows: list[int], device: torch.device) -> None:
+        self._slice = slice(rows[0], rows[-1] + 1)
+        self._index = None if rows[-1] - rows[0] == len(rows) - 1 else torch.tensor(rows, device=device)
+
+    def read(self, values: Tensor) -> Tensor:
+        """Return the rows of a stack: a view if they are adjacent, and otherwise a copy."""
+        return values[self._slice] if self._index is None else values.index_select(0, self._index)
+
+    def write(self, stacks: Iterable[Tensor], changed: Iterable[Tensor]) -> None:
+        """Put back what `read` has returned, after it was changed in place."""
+        if self._index is not None:
+            for values, own in zip(stacks, changed, strict=True):
+                values.index_copy_(0, self._index, own)
 
 
 class BatchTraining:
@@ -162,22 +180,19 @@ class BatchTraining:
         loss_sums: Tensor,
     ) -> None:
         """Train the clients in these rows of the stacks on their next batches."""
-        is_view = rows[-1] - rows[0] == len(rows) - 1
-        chosen: Any = slice(rows[0], rows[-1] + 1) if is_view else torch.tensor(rows, device=loss_sums.device)
-        tensors = {name: values[chosen] for name, values in stacks.items()}
+        chosen = _Rows(rows, loss_sums.device)
+        tensors = {name: chosen.read(values) for name, values in stacks.items()}
         losses, gradients = self._gradients(clients, tensors)
         self._adjust(gradients, tensors)
         factors = np.array([client.factor() for client in clients], np.float64)
         for name, rule in self._rules.items():
             if name in gradients:
                 steps[name][rows] += 1
-                own = [slot[chosen] for slot in state[name]]
+                own = list(map(chosen.read, state[name]))
                 rule.step(tensors[name], gradients[name], own, steps[name][rows], factors)
-                for slot, values in () if is_view else zip(state[name], own, strict=True):
-                    slot[chosen] = values
-        for name, values in () if is_view else tensors.items():
-            stacks[name][chosen] = values
-        loss_sums[chosen] += losses.float() * clients[0].count
+                chosen.write(state[name], own)
+        chosen.write(stacks.values(), tensors.values())
+        chosen.write([loss_sums], [chosen.read(loss_sums).add_(losses.float() * clients[0].count)])
         for client in clients:
             client.advance()
 
