@@ -35,7 +35,7 @@ from fedcore.tasks.torch_precision import MasterWeights
 from fedcore.tasks.torch_private import RecordGradients, check_layers
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Hashable, Iterable, Iterator
 
     from numpy.typing import ArrayLike, NDArray
 
@@ -595,7 +595,17 @@ class _Records(Dataset):  # type: ignore[type-arg]  # its items are batches of a
     def _read(self, indices: Any) -> Any:
         if self._in_memory:
             return self._data[indices]
-        return (self._collate or default_collate)([self._data[index] for index in indices.tolist()])
+        records = [self._data[index] for index in indices.tolist()]
+        if len(records) > 1 and len(set(map(_types, records))) > 1:  # collating would convert some, or drop their keys
+            raise TypeError("the records have different types")
+        return (self._collate or default_collate)(records)
+
+
+def _types(record: Any) -> Hashable:
+    """Return the structure of a record, with the type and dtype of each part."""
+    if isinstance(record, Mapping):
+        return type(record), tuple((name, _types(part)) for name, part in record.items())
+    return type(record), tuple(map(_types, record)) if isinstance(record, (tuple, list)) else getattr(record, "dtype", None)
 
 
 def _as_is(batch: Any) -> Any:

@@ -200,6 +200,24 @@ def test_an_index_cannot_reach_another_record(name, index):
     assert together == pytest.approx(one_by_one, abs=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("usual", "odd"),
+    [(torch.tensor(3, dtype=torch.uint8), torch.tensor(3)), (np.uint8(3), np.float32(3)), (True, 1), (3, 3.0)],
+    ids=["tensors", "numpy", "bool", "int"],
+)
+def test_the_dtype_of_one_record_does_not_change_the_others(usual, odd):
+    def forward(module, batch):
+        inputs, named, labels = batch
+        return module(inputs * (1 + named["value"].element_size() * (1 + named["value"].is_floating_point()))), labels
+
+    data = [(torch.eye(4)[row], {"value": odd if row == 1 else usual}, LABELS[row]) for row in range(3)]
+    together, one_by_one = (
+        clipped_sum(make(lambda: nn.Linear(4, 4), data, nn.CrossEntropyLoss(), forward=forward, collate_fn=collate))
+        for collate in (None, torch.utils.data.default_collate)
+    )
+    assert together == pytest.approx(one_by_one, abs=1e-5)
+
+
 @pytest.mark.parametrize("module", [Branching, Reading])
 def test_vmap_is_tried_once_on_a_model_that_it_does_not_support(module):
     calls = []
