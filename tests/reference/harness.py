@@ -413,7 +413,7 @@ class Cluster:
     def __init__(self, scenario, folder):
         self.coordinator = Server()
         self._scenario, self._folder = scenario, folder
-        self._requests = 0
+        self.requests = 0
         self._token_key = ""
         options = {"job": folder / "job.json", "run_dir": folder / "run", "host": "127.0.0.1"}
         self._relays = {index: Server() for index in scenario.relays}
@@ -522,8 +522,8 @@ class Cluster:
 
         Registrations are spared: a worker that is still loading is not sampled, so the sample would depend on timing.
         """
-        faults, number = self._scenario.faults, None if registers else self._requests
-        self._requests += not registers
+        faults, number = self._scenario.faults, None if registers else self.requests
+        self.requests += not registers
         handle = if_lost if number in faults.lost_requests else handle
         if server.api is None or handle is None:
             raise TransientError("connection refused")
@@ -580,6 +580,8 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch("fedcore.privacy.budget.noisy_metrics", lambda *args: metrics.noisy_metrics(*args[:-1], noise=0.0)))
         cluster = Cluster(scenario, folder)
         loop.run_until_complete(cluster.run())
+    crashes = scenario.faults.worker_crashes | scenario.faults.coordinator_crashes
+    assert scenario.is_random or all(number < cluster.requests for number in crashes), f"the job had only {cluster.requests} requests"
     record = cluster.coordinator.record
     record.ledger = read_ledger(run_dir / LEDGER) if (run_dir / LEDGER).exists() else []
     record.events = [json.loads(line) for line in (run_dir / EVENTS).read_bytes().splitlines(keepends=True) if read_event(line)]

@@ -173,6 +173,8 @@ class Scenario:
     faults: Faults
     relays: dict[int, int]
     """The number of devices of each worker that is a relay."""
+    is_random: bool = False
+    """Otherwise, each crash must fall into the job, or a test could pass without it."""
 
 
 @cache
@@ -296,4 +298,4 @@ def draw(seed):
         # The cap follows from the workers that are registered when a round opens, which a crash would leave to chance.
         faults.worker_crashes = faults.coordinator_crashes = faults.failures = set()
         faults.first_rounds, faults.stops_early = 0, False
-    return Scenario(seed, spec | {"task.parameters": parameters}, faults, relays)
+    return Scenario(seed, spec | {"task.parameters": parameters}, faults, relays, is_random=True)

@@ -21,7 +21,7 @@ MUTATIONS = {
     ),
     "a rejected update leaves its client state behind": (
         "client/lifecycle.py",
-        "discard_after(last_counted(order))",
+        "discard_after(last_counted(order), has_state=bool(order.has_state))",
         "discard_after(order.round)",
     ),
     "a restarted task draws another data split": ("client/task_runner.py", ', seeded("create", *self._seeds):', ":"),

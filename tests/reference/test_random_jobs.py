@@ -5,6 +5,7 @@ import pytest
 from tests.reference.compare import check, check_seed, run
 from tests.reference.jobs import LONG_RUN, SHORT_RUN, Faults, Scenario, draw, expand
 from tests.reference.mutations import MUTATIONS, find
+from tests.support.mutations import REPOSITORY
 
 _BATCH = 100
 
@@ -30,6 +31,11 @@ def test_many_jobs_equal_the_reference(first):
 @pytest.mark.parametrize("bug", MUTATIONS)
 def test_the_short_run_finds_a_former_bug(bug):
     assert find(*MUTATIONS[bug])
+
+
+def test_each_former_bug_can_still_be_put_back():
+    outdated = [bug for bug, (file, correct, _) in MUTATIONS.items() if (REPOSITORY / "fedcore" / file).read_text().count(correct) != 1]
+    assert outdated == []
 
 
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():

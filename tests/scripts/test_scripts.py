@@ -90,7 +90,7 @@ def expected_walk():
 
 @pytest.mark.parametrize(
     ("options", "faults"),
-    [({}, Faults(coordinator_crashes={22}, worker_crashes={14, 27})), ({"security.secureAggregation.mode": "required"}, Faults())],
+    [({}, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), ({"security.secureAggregation.mode": "required"}, Faults())],
     ids=["restarts", "secure"],
 )
 def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(tmp_path, monkeypatch, options, faults):
