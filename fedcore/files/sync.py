@@ -73,12 +73,29 @@ def link_or_copy(source: Path, target: Path) -> None:
     """Replace ``target`` atomically by a hard link to ``source``, or by a synced copy on filesystems without hard links."""
     if target.exists() and source.samefile(target):
         return  # renaming a link to the same file would do nothing
-    part = target.with_name(f".{target.name}.part")
-    part.unlink(missing_ok=True)
+    part = _new_part(target)
     try:
         os.link(source, part)
     except OSError:
+        copy_atomically(source, target)
+    else:
+        part.replace(target)
+
+
+def copy_atomically(source: Path, target: Path) -> None:
+    """Replace ``target`` atomically by a synced copy of ``source``."""
+    part = _new_part(target)
+    try:
         shutil.copyfile(source, part)
         with part.open("rb") as file:
             sync_file(file.fileno())
+    except OSError:
+        part.unlink(missing_ok=True)  # it would keep a full disk full
+        raise
     part.replace(target)
+
+
+def _new_part(target: Path) -> Path:
+    part = target.with_name(f".{target.name}.part")
+    part.unlink(missing_ok=True)  # a crash may have left a link, and writing to that would change its source
+    return part

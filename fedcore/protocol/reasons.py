@@ -37,6 +37,9 @@ class EndReason(StrEnum):
     INTERRUPTED = "Interrupted"
 
 
+EARLY_STOPS: dict[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
+"""The fields of ``spec.evaluation`` that cause each early stop."""
+
 EXIT_CODE: dict[EndReason, int] = {
     EndReason.COMPLETED: 0,
     EndReason.TARGET_REACHED: 0,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from fedcore.files.checksums import checksum_file, load_checked
 from fedcore.files.lock import lock_file
-from fedcore.files.sync import link_or_copy, sync_file, write_atomically
+from fedcore.files.sync import copy_atomically, link_or_copy, sync_file, write_atomically
 from fedcore.protocol.events import (
     Event,
     ModelDelivered,
@@ -32,7 +32,7 @@ from fedcore.protocol.events import (
     format_time,
     parse_event,
 )
-from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.reasons import EARLY_STOPS, Phase
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
@@ -269,24 +269,11 @@ def _publish(checkpoint: Path, target: Path) -> None:
         header = file.read(min(int.from_bytes(file.read(8), "little"), checkpoint.stat().st_size))
     if f'"{REQUEST}"'.encode() in header:
         write_atomically(target, model_file(WeightsFile(bytearray(checkpoint.read_bytes()))).body)
-    else:
-        _copy(checkpoint, target)
-
-
-def _copy(source: Path, target: Path) -> None:
-    """Copy a file atomically, so that a change to one cannot damage the other. If the disk is full, link it instead."""
-    if target.exists() and filecmp.cmp(source, target, shallow=False):
-        return
-    part = target.with_name(f".{target.name}.part")
-    part.unlink(missing_ok=True)
-    try:
-        shutil.copyfile(source, part)
-        with part.open("rb") as file:
-            sync_file(file.fileno())
-    except OSError:
-        link_or_copy(source, target)
-    else:
-        part.replace(target)
+    elif not (target.exists() and filecmp.cmp(checkpoint, target, shallow=False)):
+        try:
+            copy_atomically(checkpoint, target)  # so that a change to one cannot damage the other
+        except OSError:  # a link also fits on a full disk
+            link_or_copy(checkpoint, target)
 
 
 # -- CSV ------------------------------------------------------------------------------------------------------------------------------
@@ -394,8 +381,6 @@ class RunCompleteError(RunMismatchError):
 
 _UNRECORDED_VERSION = "0.1.0"
 """The version of all builds whose checkpoints do not name one."""
-_EARLY_STOPS: Mapping[str, tuple[str, ...]] = {EndReason.TARGET_REACHED: ("target",), EndReason.NO_IMPROVEMENT: ("patience", "min_delta")}
-"""The fields of ``spec.evaluation`` that cause each early stop."""
 
 
 def check_same_run(job: FederatedJob, path: Path) -> None:
@@ -421,7 +406,7 @@ def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> st
         return f"has used the privacy budget that was planned for it; {other}"
     if _read_latest_state(path).get(NOTES, {}).get("done") is not None:
         return f"its strategy has completed; {other}"
-    stops = _EARLY_STOPS.get(end.reason)
+    stops = EARLY_STOPS.get(end.reason)
     if stops is None:
         is_longer = spec.rounds > before.rounds
         return "" if is_longer else f"has completed its {count(before.rounds, 'round')}; raise spec.rounds to continue it, or {other}"

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.events import CheckpointWritten, FileDamaged, RolledBack, RunContinued, VersionEvaluated
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import EARLY_STOPS
 from fedcore.text import count
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | No
         if isinstance(event, CheckpointWritten):
             logged, stopped_early = event.version, False
         elif isinstance(event, RunContinued):
-            stopped_early |= event.reason in {EndReason.TARGET_REACHED, EndReason.NO_IMPROVEMENT}
+            stopped_early |= event.reason in EARLY_STOPS
         elif isinstance(event, VersionEvaluated) and event.version == version:
             evaluations.append(event)
         elif isinstance(event, RolledBack):

@@ -154,7 +154,7 @@ def _cross_entropy(logits: Tensor, labels: Tensor, ignore_index: int, label_smoo
 
 
 def _linear(inputs: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    outputs: Tensor = _Product.apply(inputs.reshape(len(inputs), -1, inputs.shape[-1]), weight)  # type: ignore[no-untyped-call]
+    outputs: Tensor = _Product.apply(inputs.reshape(len(inputs), -1, inputs.shape[-1]), weight)
     outputs = outputs if bias is None else outputs + bias.reshape(len(bias), 1, -1)
     return outputs.view(*inputs.shape[:-1], -1)
 
