@@ -302,6 +302,16 @@ BATCHED = {
     "one image at a time": convolutional(lambda module, hidden: torch.stack([*map(module.part, hidden)]), lambda: nn.Conv2d(4, 4, 1)),
     "a linear layer on images": convolutional(part=lambda: nn.Sequential(nn.Linear(6, 6, bias=False), nn.ReLU(inplace=True))),
     "an ignored class": {"loss": nn.CrossEntropyLoss(ignore_index=1, label_smoothing=0.2), "batch_size": 14},
+    "labels of one byte": {
+        "module": lambda: nn.Linear(6, 200),
+        "data": lambda index: (rows(index)[0], (rows(index)[1] + 155 * (index == 0)).to(torch.uint8)),  # -100 would wrap around to 156
+    },
+    "a bias for each sample": custom(lambda module, hidden: functional.linear(hidden, module.first.weight @ module.first.weight.T, hidden)),
+    "inference mode": convolutional(
+        lambda module, hidden: hidden + torch.inference_mode()(lambda: module.part(hidden).flatten(1))().clone().view_as(hidden),
+        lambda: nn.Conv2d(4, 4, 1),
+    ),
+    "a linear layer on many tokens": {"module": lambda: nn.Sequential(mlp(), nn.Flatten()), "data": partial(rows, shape=(20, 6))},
     "soft labels": {"loss": lambda output, target: functional.cross_entropy(output, torch.eye(3)[target] * 0.7 + 0.1)},
     "a sum of losses": {"loss": nn.CrossEntropyLoss(reduction="sum")},
     "a constant attribute": custom(lambda module, hidden: hidden * module.scale * module.scratch, scale=torch.arange(8.0) / 8),
@@ -338,6 +348,18 @@ def test_a_change_through_a_view_reaches_the_output_of_a_convolution(simulate):
     assert batched.in_turn == 1
     for key, update in alone.updates.items():
         assert batched.updates[key]["loss"] == pytest.approx(update["loss"], rel=5e-6)
+
+
+def test_batchnorm_stays_precise_on_images_with_a_flat_background(simulate):
+    def module():
+        layers = [nn.Conv2d(1, 4, 3), nn.AvgPool2d(1), nn.BatchNorm2d(4), nn.Tanh(), nn.AdaptiveAvgPool2d(2), nn.Flatten()]
+        return nn.Sequential(*layers, nn.Linear(16, 3))
+
+    def data(index):
+        inputs, labels = rows(index, (1, 64, 64))
+        return (inputs > 1.5) * 0.5 + 0.5, labels
+
+    assert_close(*(simulate(entrypoint(module=module, data=data, batch_size=14), batched=choice) for choice in (True, False)))
 
 
 def test_personal_layers_go_on_from_the_last_update_that_counted(simulate):

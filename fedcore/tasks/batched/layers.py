@@ -2,7 +2,7 @@
 
 The clients' convolutions are the groups of a single one. With the channels of all clients last in memory, even layers with few channels
 fill the processor's vector registers. Pooling and elementwise functions keep that layout. Any other function gets a contiguous copy,
-because some, such as ``view``, require it.
+because some, such as ``view``, require it, and ``batch_norm`` would lose precision (findings/torch-batchnorm-channels-last.sh).
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ if TYPE_CHECKING:
 
 _MARK = "_fedcore_channels_last"
 """An attribute of the tensors that may have that layout."""
+_MAX_KERNEL = 11
+"""With larger kernels, convolutions are slower with the channels last."""
+_FEW_ROWS = 32
 _POOLING = {functional.max_pool2d, torch.max_pool2d, functional.avg_pool2d}
 _ACTIVATIONS = ["relu", "relu6", "leaky_relu", "elu", "gelu", "silu", "hardswish", "hardtanh", "sigmoid", "tanh"]
-_ELEMENTWISE = [*_ACTIVATIONS, "add", "mul", "dropout", "dropout2d", "batch_norm"]
+_ELEMENTWISE = [*_ACTIVATIONS, "add", "mul", "dropout", "dropout2d"]
 _ANY_LAYOUT = {
     *(getattr(owner, name + suffix, None) for owner in (functional, torch, Tensor) for name in _ELEMENTWISE for suffix in ("", "_")),
     *(getattr(Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device")),
@@ -37,7 +40,7 @@ class _Layout(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
         kwargs = kwargs or {}
-        if func not in _ANY_LAYOUT:
+        if func not in _ANY_LAYOUT or torch.is_inference_mode_enabled():  # its tensors do not count their changes
             return self._call(func, self._release(args), {name: self._release(value) for name, value in kwargs.items()})
         result = self._call(func, args, kwargs)
         if isinstance(result, Tensor) and (func is functional.conv2d or _has_mark([*args, *kwargs.values()])):
@@ -50,7 +53,7 @@ class _Layout(TorchFunctionMode):
         return self._contiguous(value) if _has_mark([value]) else value
 
     def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        return func(*args, **kwargs)
+        raise NotImplementedError
 
     def _contiguous(self, tensor: Tensor) -> Tensor:
         raise NotImplementedError
@@ -62,10 +65,15 @@ class LayoutTrial(_Layout):
     def __init__(self) -> None:
         super().__init__()
         self._copied: list[tuple[Tensor, int]] = []
+        self._is_pooled = False
 
-    def allows_copies(self) -> bool:
-        """Return whether no tensor that would be copied was changed in place afterwards, which its copy would miss."""
-        return all(tensor._version == version for tensor, version in self._copied)  # noqa: SLF001 - counts the changes in place
+    def is_suitable(self) -> bool:
+        """Return whether the layout pays off, as it does with pooling, and no tensor would change in place after it was copied."""
+        return self._is_pooled and all(tensor._version == version for tensor, version in self._copied)  # noqa: SLF001 - counts the changes
+
+    def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        self._is_pooled |= func in _POOLING and _has_mark(args[:1])
+        return func(*args, **kwargs)
 
     def _contiguous(self, tensor: Tensor) -> Tensor:
         self._copied.append((tensor, tensor._version))  # noqa: SLF001 - as above
@@ -78,7 +86,7 @@ class StackedLayers(_Layout):
     Parameters
     ----------
     channels_last : bool
-        The result of `LayoutTrial.allows_copies`. If false, convolutions and pooling are left to ``vmap``.
+        The result of `LayoutTrial.is_suitable`. If false, convolutions and pooling are left to ``vmap``.
     """
 
     def __init__(self, *, channels_last: bool) -> None:
@@ -88,12 +96,12 @@ class StackedLayers(_Layout):
         self._channels_last = channels_last
 
     def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if func is functional.linear and not kwargs and (stacks := self._stacks(args, {1: 2})):
+        if func is functional.linear and not kwargs and (stacks := self._stacks(args, {1: 2, 2: 1})):
             return self._apply(_linear, *stacks)
         if func is functional.cross_entropy and _is_plain_mean(kwargs) and (stacks := self._stacks(args, {0: 2, 1: 1})):
             return self._apply(_cross_entropy, *stacks, kwargs["ignore_index"], kwargs["label_smoothing"])
         if self._channels_last:
-            if func is functional.conv2d and not kwargs and (stacks := self._stacks(args[:3], {0: 4})):
+            if func is functional.conv2d and not kwargs and _has_rule(args[1]) and (stacks := self._stacks(args[:3], {0: 4})):
                 return self._apply(_conv2d, *stacks, *args[3:])
             if func in _POOLING and _has_mark(args[:1]) and (stacks := self._stacks(args[:1], {0: 4})):
                 return self._apply(lambda images: _separate(func(_merge(images), *args[1:], **kwargs), len(images)), *stacks)
@@ -126,6 +134,10 @@ def _has_mark(values: Iterable[Any]) -> bool:
     return any(isinstance(value, Tensor) and hasattr(value, _MARK) for value in values)
 
 
+def _has_rule(weight: Tensor) -> bool:
+    return max(weight.shape[2:]) <= _MAX_KERNEL and not torch.is_inference_mode_enabled()
+
+
 def _merge(images: Tensor) -> Tensor:
     """Turn (clients, batch, channels, height, width) into (batch, clients * channels, height, width), with the channels last in memory."""
     return images.permute(1, 3, 4, 0, 2).contiguous().flatten(3).permute(0, 3, 1, 2)
@@ -150,7 +162,7 @@ def _is_plain_mean(options: dict[str, Any]) -> bool:
 def _cross_entropy(logits: Tensor, labels: Tensor, ignore_index: int, label_smoothing: float) -> Tensor:
     options: dict[str, Any] = {"reduction": "none", "ignore_index": ignore_index, "label_smoothing": label_smoothing}
     losses = functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), **options)
-    return losses.view(labels.shape).sum(1) / (labels != ignore_index).sum(1)
+    return losses.view(labels.shape).sum(1) / (labels.long() != ignore_index).sum(1)
 
 
 def _linear(inputs: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -160,11 +172,13 @@ def _linear(inputs: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tenso
 
 
 class _Product(torch.autograd.Function):
-    """``inputs @ weight.mT``. All three products read or write the weight in the order of its memory, which autograd's own do not."""
+    """``inputs @ weight.mT``. Unlike autograd's own, its products read and write the weight in the order of its memory."""
 
     @staticmethod
     def forward(context: Any, inputs: Tensor, weight: Tensor) -> Tensor:
         context.save_for_backward(inputs, weight)
+        if inputs.shape[1] > _FEW_ROWS:  # transposing the result would cost more than it saves
+            return torch.bmm(inputs, weight.mT)
         return torch.bmm(weight, inputs.mT).mT.clone(memory_format=torch.contiguous_format)
 
     @staticmethod

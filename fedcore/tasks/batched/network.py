@@ -123,7 +123,7 @@ class Network:
 
         with torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed), LayoutTrial() as trial, _Tracing(trace):
             self.loss(objective, tensors, batch)
-        trace.channels_last = trial.allows_copies()
+        trace.channels_last = trial.is_suitable()
         own = {tensor.data_ptr() for tensor in tensors.values()}
         trace.saved_bytes = sum(tensor.nbytes for address, tensor in saved.items() if address not in own)
         return trace
