@@ -378,7 +378,7 @@ class Api:
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting = nullcontext) -> NextReply:
         """Return the next task of a worker that has answered, if there is one in time, and its global model if that is small."""
         runtime, began = self._runtime, self._runtime.now()
-        task = await runtime.call(lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds), waiting)
+        task = await runtime.call(lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True), waiting)
         waited = round(runtime.now() - began, 4)
         if not isinstance(task, TaskOrder) or task.kind is TaskKind.WAIT:
             return NextReply(waited_seconds=waited)

@@ -233,7 +233,8 @@ class Dispatcher:
         number = state.trips.take_superseded(worker.session)
         if number is not None and (trip := state.trips.complete(worker, number, now)) is not None:
             state.record(TaskSuperseded(round=number, worker=worker.name, attempt=worker.attempt, round_trip_s=rounded(trip)))
-        previous = self.sessions.polls.park(event.session, PollKind.TASK, Parked(event.ticket, _poll_end(worker, event.wait_seconds, now)))
+        parked = Parked(event.ticket, _poll_end(worker, event.wait_seconds, now), with_answer=event.with_answer)
+        previous = self.sessions.polls.park(event.session, PollKind.TASK, parked)
         if previous is not None:
             state.answer(previous.ticket, TaskOrder(kind=TaskKind.WAIT))
         self._serve(worker, now)
@@ -241,8 +242,13 @@ class Dispatcher:
     def _serve(self, worker: Worker, now: float) -> None:
         """Answer a worker's long poll if there is an order for it."""
         parked = self.sessions.polls.get(worker.session, PollKind.TASK)
-        order = None if parked is None else self._send_order(worker, now)
-        if parked is None or order is None:
+        if parked is None:
+            return
+        if parked.with_answer and self._state.stage is Stage.FINISHING and worker.index in self.final.away:
+            self.sessions.polls.take(worker.session, PollKind.TASK)
+            self._state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT))  # a repeated evaluation would look like the answer to finish
+            return
+        if (order := self._send_order(worker, now)) is None:
             return
         if order.work is not None and (stall_seconds := self._state.spec.task.stall_seconds) is not None:
             order = order.model_copy(update={"stall_seconds": stall_seconds})

@@ -16,11 +16,12 @@ class PollKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A call that waits until ``until``. ``round`` is the round of a heartbeat."""
+    """A call that waits until ``until``. ``round`` is that of a heartbeat, and ``with_answer`` that of a `RequestTask`."""
 
     ticket: int
     until: float
     round: int = 0
+    with_answer: bool = False
 
 
 @dataclass(slots=True)

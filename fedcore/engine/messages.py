@@ -39,6 +39,8 @@ class RequestTask:
     session: str
     ticket: int
     wait_seconds: float
+    with_answer: bool = False
+    """Whether it came with the answer to the last task, which the worker repeats if the response is lost."""
 
 
 @dataclass(frozen=True, slots=True)

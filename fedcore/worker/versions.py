@@ -9,12 +9,15 @@ import xxhash
 from fedcore.codecs.quantization import apply_step, packed_size
 from fedcore.process.log import log_event
 from fedcore.protocol.messages import STEP_SUFFIX
+from fedcore.tensors.errors import WeightsFormatError
 from fedcore.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.worker.errors import ModelGoneError
 
 if TYPE_CHECKING:
     from fedcore.protocol.messages import Base
     from fedcore.worker.session import Session
+
+_ATTEMPTS = 3
 
 
 class Versions:
@@ -25,11 +28,26 @@ class Versions:
         self._kept: tuple[Base, bytes] | None = None
 
     def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
-        """Return a global model's file, which the caller may modify. Arguments and errors are those of `Session.download`."""
-        file = self._derive(base) or self._session.download(base, buffer)
+        """Return a global model's file, which the caller may modify. Raises like `download` and `Session.download`."""
+        file = self._derive(base) or self.download(base, buffer)
         self._kept = (base, bytes(file)) if self._session.welcome.steps else None
         self._session.kept_version = None if self._kept is None else base.version
         return file
+
+    def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
+        """Download a whole file, and again if it does not match its checksum.
+
+        Raises
+        ------
+        WeightsFormatError
+            It was damaged each time.
+        """
+        for _ in range(_ATTEMPTS):
+            buffer = self._session.download(base, buffer)
+            if len(base.id) != 32 or xxhash.xxh3_128_hexdigest(buffer) == base.id:  # checkpoints of schema 1 have another checksum
+                return buffer
+            log_event("download_damaged", at="warning", version=base.version)
+        raise WeightsFormatError(f"global model {base.version} does not match its checksum; check the coordinator's disk and any proxy")
 
     def _derive(self, base: Base) -> bytearray | None:
         """Reconstruct a global model from the cached one and a delta, if possible."""

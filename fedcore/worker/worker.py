@@ -269,7 +269,7 @@ class WorkerLoop:
         if order.baseline is None or self._baselines is None:
             report: UpdateReport | None = client.finish(order, model)
         else:
-            start = WeightsFile(self._session.download(order.baseline.start))
+            start = WeightsFile(self._versions.download(order.baseline.start))
             finished = client.finish(order, model.copy())
             with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
                 report = self._baselines.compare(order, finished, start, model, activity)

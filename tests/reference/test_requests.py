@@ -1,10 +1,11 @@
-"""The number of requests in a round of a small model."""
+"""The number of requests in a round of a small model, and responses with a task that are lost or damaged."""
 
 from collections import Counter
 from unittest.mock import patch
 
 import pytest
 
+from fedcore.coordinator.attachments import Attachments
 from tests.reference.compare import check
 from tests.reference.harness import WorkerProcess
 from tests.reference.jobs import Faults, Scenario, expand
@@ -46,3 +47,20 @@ def test_a_secure_round_takes_one_request_for_each_step():
 def test_a_larger_model_is_downloaded():
     with patch("fedcore.coordinator.attachments.MAX_ATTACHED_BYTES", 10):
         assert requests_of_a_round({}) == pytest.approx({"upload_part": 1, "download": 1})
+
+
+@pytest.mark.parametrize("options", [{}, {"workers.evaluators": 1}], ids=["trainers", "evaluator"])
+def test_any_response_may_be_lost(options):
+    spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": 1}
+    for request in range(round(count_requests(options, 1).total() * spec["workers.replicas"])):
+        check(Scenario(0, spec, Faults(lost_replies={request}), {}))
+
+
+@pytest.mark.parametrize("options", [{}, {"transport.download": "int8"}], ids=["weights", "deltas"])
+def test_a_damaged_model_is_downloaded_again(options):
+    def damage(*arguments, find=Attachments.find):
+        path, weights = find(*arguments)
+        return path, weights and weights[:-1] + bytes([weights[-1] ^ 1])
+
+    with patch.object(Attachments, "find", damage):
+        assert requests_of_a_round(options) == pytest.approx({"upload_part": 1, "download": 1})
