@@ -19,8 +19,8 @@ from bench.simulate import run_simulation
 if TYPE_CHECKING:
     from pathlib import Path
 
-_FLOWER_ROUNDS = 1
-"""A round of Flower takes longer than all rounds of the others."""
+_FLOWER_ROUNDS = 4
+"""Flower measures fewer rounds than the others, because each takes seconds."""
 
 
 def measure_peers(clients: int, per_round: int, pfl: Path | None, flower: Path | None, *, rounds: int, repeats: int) -> dict[str, Any]:
