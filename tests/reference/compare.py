@@ -115,7 +115,8 @@ def read_secrets(scenario, job, record, closed):
     def draw(charges, deviation, values):
         return rounded_gaussian(deviation, values, noise_source(charges, values))
 
-    [(rate, noise)] = {(one.sampling_rate, one.noise_multiplier) for one in record.ledger}
+    planned = {(one.sampling_rate, one.noise_multiplier) for one in record.ledger}
+    [(rate, noise)] = planned if planned or closed else [(job.per_round / job.clients, None)]  # the initial model may reach the target
     assert rate == job.per_round / job.clients
     assert compute_epsilon(record.ledger, 1e-5) <= scenario.spec["privacy.epsilon"]
     charges = {one.round: count for count, one in enumerate(record.ledger, 1)}

@@ -43,7 +43,7 @@ from fedcore.coordinator.main import Coordinator
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
 from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.messages import EndJob
-from fedcore.engine.state import FINAL_STAGES
+from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
@@ -529,7 +529,7 @@ class Cluster:
             raise TransientError("connection refused")
         if number in faults.coordinator_crashes:  # at once, or before, during or after a checkpoint that this request may cause
             asyncio.get_running_loop().call_later((0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set)
-        if number in faults.failures and server is self.coordinator and server.api._runtime.engine.stage not in FINAL_STAGES:
+        if number in faults.failures and server is self.coordinator and _can_fail(server.api._runtime.engine):
             server.api._runtime.handle(EndJob(EndReason.DEADLINE_EXCEEDED, _INJECTED))
         if number in faults.worker_crashes and number % 2:
             raise Killed
@@ -544,6 +544,11 @@ class Cluster:
         if number in faults.lost_replies or handle is if_lost:
             raise TransientError("connection reset")
         return reply
+
+
+def _can_fail(engine):
+    """Once its last round has closed, a job that is told to end succeeds, and waits for no final evaluation."""
+    return engine.stage not in FINAL_STAGES and not (engine.stage is Stage.CLOSING and engine.version == engine.spec.rounds - 1)
 
 
 def run_job(scenario, folder: Path) -> Record:
