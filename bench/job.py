@@ -90,12 +90,8 @@ class CoordinatorProcess:
             self._read(kind.__name__, deadline)
 
     def finish(self) -> None:
-        """Wait until the job has succeeded. Its events are parsed afterwards, so that this process does not compete with it."""
-        deadline, seen = time.monotonic() + 1200, 0
-        while not any(b'"event":"run_finished"' in line for line in self._unread[seen:]):
-            seen = len(self._unread)
-            self._read(RunFinished.__name__, deadline)
-        finished = self.wait_for(RunFinished, 0)
+        """Wait until the job has succeeded."""
+        finished = self.wait_for(RunFinished, 1200)
         if finished.phase is not Phase.SUCCEEDED:
             raise SystemExit(f"the job did not succeed: {finished}")
 
