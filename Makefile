@@ -117,7 +117,7 @@ imports: $(VENV)/.dev ## Check imports between packages with import-linter
 format: $(VENV)/.dev ## Apply ruff's fixes and format
 	$(BIN)/ruff check --fix-only . && $(BIN)/ruff format . && $(BIN)/ruff check .
 
-bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about ten minutes
+bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about 15 minutes
 	$(BIN)/python -m bench table
 
 crd: $(VENV)/.base ## Generate the CRDs and docs/crd.md from the models
