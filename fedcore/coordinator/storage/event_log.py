@@ -15,7 +15,6 @@ from fedcore.protocol.events import (
     CheckpointWritten,
     ClockJumped,
     QuorumLost,
-    QuorumReached,
     QuorumRegained,
     RoundClosed,
     RoundOpened,
@@ -42,8 +41,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import Event
 
 
-_IN_EVERY_ROUND = {RoundOpened, TaskSent, QuorumReached, RoundClosed, CheckpointWritten}
-_NOT_LOGGED = {TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten}
+_NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
 """Events that come once per worker and round, or repeat another one: they are written to the file, but not to stderr."""
 _MIN_JUMP_SECONDS = 10.0
 
@@ -92,8 +90,8 @@ class EventLog:
         """Append an event and return it with its time and number.
 
         ``resume`` and ``time`` are given only for events that the previous coordinator could not write because of a crash. With
-        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several, and the events of an ordinary
-        round wait for the next `follow`, so that the workers get their answers first.
+        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several, and the events that come once
+        per worker and round wait for the next `follow`.
 
         Raises
         ------
@@ -106,18 +104,21 @@ class EventLog:
         line = event.to_line()
         self._write(line)
         self._seq += 1
+        is_routine = isinstance(event, TaskSent) or (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED)
         self._unfollowed.append(event)
-        if not (more and (type(event) in _IN_EVERY_ROUND or _is_accepted(event))):
+        if not (more and is_routine):
             self.follow()
         if len(self._unmirrored) + len(line) > select.PIPE_BUF:  # pipe writes up to this size are atomic
             self.mirror()
         self._unmirrored += line
         if not more:
             self.mirror()
+        if not (is_routine or isinstance(event, _NOT_LOGGED)):
+            log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
         return event
 
     def follow(self) -> None:
-        """Pass the new events to stderr, the tables and the watchers.
+        """Pass the new events to the tables and the watchers.
 
         Raises
         ------
@@ -125,9 +126,6 @@ class EventLog:
             A table cannot be written.
         """
         events, self._unfollowed = self._unfollowed, []
-        for event in events:
-            if not (type(event) in _NOT_LOGGED or _is_accepted(event)):
-                log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
         rows = self._tables.feed(*events)
         if self.watcher is not None:
             for event in events:
@@ -183,10 +181,6 @@ class EventLog:
             pass  # the reader is slow; it can find the lines in the file
         except OSError:
             self._mirror = None
-
-
-def _is_accepted(event: Event) -> bool:
-    return type(event) is UpdateReceived and event.result is Result.ACCEPTED
 
 
 def _noting(events: Iterable[Event], seen: deque[Event]) -> Iterator[Event]:
