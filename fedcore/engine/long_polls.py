@@ -16,7 +16,7 @@ class PollKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A call that waits until ``until``. ``round`` is that of a heartbeat, and ``with_answer`` that of a `RequestTask`."""
+    """A call that waits until ``until``. ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`."""
 
     ticket: int
     until: float

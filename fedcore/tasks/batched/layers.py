@@ -7,6 +7,7 @@ because some, such as ``view``, require it, and ``batch_norm`` would lose precis
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -24,6 +25,7 @@ _MARK = "_fedcore_channels_last"
 _MAX_KERNEL = 11
 """With larger kernels, convolutions are slower with the channels last."""
 _FEW_ROWS = 32
+"""Up to this many input rows for each client, a linear layer computes its transposed output."""
 _POOLING = {functional.max_pool2d, torch.max_pool2d, functional.avg_pool2d}
 _ACTIVATIONS = ["relu", "relu6", "leaky_relu", "elu", "gelu", "silu", "hardswish", "hardtanh", "sigmoid", "tanh"]
 _ELEMENTWISE = [*_ACTIVATIONS, "add", "mul", "dropout", "dropout2d"]
@@ -35,12 +37,12 @@ _ANY_LAYOUT = {
 """Functions that return no views, and accept any layout."""
 
 
-class _Layout(TorchFunctionMode):
+class _Layout(TorchFunctionMode, ABC):
     """Follows the outputs of convolutions through a forward pass."""
 
     def __torch_function__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
         kwargs = kwargs or {}
-        if func not in _ANY_LAYOUT or torch.is_inference_mode_enabled():  # its tensors do not count their changes
+        if func not in _ANY_LAYOUT or torch.is_inference_mode_enabled():  # inference tensors have no version counter
             return self._call(func, self._release(args), {name: self._release(value) for name, value in kwargs.items()})
         result = self._call(func, args, kwargs)
         if isinstance(result, Tensor) and (func is functional.conv2d or _has_mark([*args, *kwargs.values()])):
@@ -52,11 +54,13 @@ class _Layout(TorchFunctionMode):
             return type(value)(map(self._release, value))
         return self._contiguous(value) if _has_mark([value]) else value
 
+    @abstractmethod
     def _call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        raise NotImplementedError
+        """Compute a function of the forward pass."""
 
+    @abstractmethod
     def _contiguous(self, tensor: Tensor) -> Tensor:
-        raise NotImplementedError
+        """Return what to pass in place of a channels-last tensor to a function that may not accept that layout."""
 
 
 class LayoutTrial(_Layout):
@@ -101,7 +105,7 @@ class StackedLayers(_Layout):
         if func is functional.cross_entropy and _is_plain_mean(kwargs) and (stacks := self._stacks(args, {0: 2, 1: 1})):
             return self._apply(_cross_entropy, *stacks, kwargs["ignore_index"], kwargs["label_smoothing"])
         if self._channels_last:
-            if func is functional.conv2d and not kwargs and _has_rule(args[1]) and (stacks := self._stacks(args[:3], {0: 4})):
+            if func is functional.conv2d and not kwargs and _suits_channels_last(args[1]) and (stacks := self._stacks(args[:3], {0: 4})):
                 return self._apply(_conv2d, *stacks, *args[3:])
             if func in _POOLING and _has_mark(args[:1]) and (stacks := self._stacks(args[:1], {0: 4})):
                 return self._apply(lambda images: _separate(func(_merge(images), *args[1:], **kwargs), len(images)), *stacks)
@@ -111,7 +115,10 @@ class StackedLayers(_Layout):
         return tensor.contiguous() if self._channels_last else tensor
 
     def _stacks(self, tensors: Sequence[Tensor | None], axes: dict[int, int]) -> list[Tensor | None]:
-        """Return the tensors with the clients first, provided that none is common to all clients, and some have this number of axes."""
+        """Return the tensors with the clients along the first axis, or an empty list if a rule cannot take them.
+
+        Each must be mapped by this ``vmap`` and not be empty. ``axes`` gives the required number of axes, by position.
+        """
         stacks: list[Tensor | None] = []
         for position, tensor in enumerate(tensors):
             if tensor is None:
@@ -134,7 +141,7 @@ def _has_mark(values: Iterable[Any]) -> bool:
     return any(isinstance(value, Tensor) and hasattr(value, _MARK) for value in values)
 
 
-def _has_rule(weight: Tensor) -> bool:
+def _suits_channels_last(weight: Tensor) -> bool:
     return max(weight.shape[2:]) <= _MAX_KERNEL and not torch.is_inference_mode_enabled()
 
 
