@@ -102,7 +102,6 @@ nav:
       - Overview: measurements/README.md
       - Benchmarks: benchmarks.md
       - On a cluster: measurements/cluster.md
-      - Monitoring and reports: measurements/observability.md
       - The paper's figures: paper.md
       - Workload policies: measurements/workload.md
       - Accuracy by number of workers: measurements/accuracy-vs-workers.md

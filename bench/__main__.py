@@ -12,22 +12,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
-from bench.flower import measure_flower
 from bench.heart import measure_heart
 from bench.latency import measure_latency
-from bench.masks import measure_masked_round, measure_masks
+from bench.masks import measure_masks
 from bench.memory import measure_memory, measure_soak
-from bench.object_storage import measure_object_storage
-from bench.optimizers import measure_optimizers
-from bench.page import measure_page
-from bench.report import measure_report
 from bench.resume import measure_resume
 from bench.round import measure_round
 from bench.scale import measure_scale
-from bench.scrape import measure_scrape
 from bench.soak.study import measure_study
 from bench.start import measure_start
-from bench.strategy import measure_strategy
 from bench.table import write_table
 from bench.transports import measure_transports
 from bench.wire import measure_wire
@@ -47,15 +40,6 @@ def parser() -> argparse.ArgumentParser:
     one.add_argument("--repeats", type=int, default=5, help="number of pairs of job and control (5)")
     one.add_argument("--rounds", type=int, help="number of measured rounds; by default enough for about two seconds")
 
-    strategy = benches.add_parser("strategy", help="a round of FedAvg as a user's strategy, relative to the built-in one")
-    _size(strategy, workers=4, mb=100.0)
-    strategy.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
-
-    stored = benches.add_parser("s3", help="a job with its checkpoints in SeaweedFS on this machine, relative to a local directory")
-    _size(stored, workers=4, mb=100.0)
-    stored.add_argument("--rounds", type=int, default=10, help="number of rounds of each job (10)")
-    stored.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
-
     memory = benches.add_parser("memory", help="peak memory of the coordinator; with --minutes, its growth")
     memory.add_argument("--workers", type=int, nargs="+", default=None, help="numbers of workers (4 16 64; with --minutes 16)")
     memory.add_argument("--mb", type=float, help="size of the model in MB (100; with --minutes 1)")
@@ -71,17 +55,6 @@ def parser() -> argparse.ArgumentParser:
     _size(scale, workers=1000, mb=0.1)
     scale.add_argument("--repeats", type=int, default=3, help="number of pairs (3)")
     scale.add_argument("--rounds", type=int, default=3, help="number of measured rounds (3)")
-
-    scraped = benches.add_parser("scrape", help="cost of a scrape with many simulated workers, for each value of perWorker")
-    scraped.add_argument("--workers", type=int, default=1000)
-    policies = ["auto", "always", "never"]
-    scraped.add_argument("--policies", nargs="+", choices=policies, default=policies, help="values of spec.metrics.perWorker (all)")
-    scraped.add_argument("--repeats", type=int, default=15, help="number of scrapes of each kind (15)")
-
-    page = benches.add_parser("page", help="cost of the live page, relative to the same job without a viewer")
-    page.add_argument("--workers", type=int, default=4)
-    page.add_argument("--rounds", type=int, default=10, help="number of rounds of each measurement (10)")
-    page.add_argument("--repeats", type=int, default=20, help="number of pairs with and without a viewer (20)")
 
     start = benches.add_parser("start", help="time to the first round, relative to the start of as many interpreters")
     start.add_argument("--workers", type=int, default=4)
@@ -114,22 +87,10 @@ def parser() -> argparse.ArgumentParser:
     lora = benches.add_parser("lora", help="transferred bytes of a transformer with LoRA, relative to the trained weights")
     lora.add_argument("--workers", type=int, default=2)
 
-    flower = benches.add_parser("flower", help="a Flower app in FedCore's simulation and in Flower's own; needs flwr[simulation]")
-    flower.add_argument("--clients", type=int, default=1000)
-    flower.add_argument("--per-round", type=int, default=100)
-    flower.add_argument("--rounds", type=int, default=50)
-
     masks = benches.add_parser("masks", help="processor time of a worker for the masks on its update")
     _size(masks, workers=8, mb=100.0)
     masks.add_argument("--flower", type=Path, metavar="PYTHON", help="compare with SecAgg+, run by this Python, which has flwr 1.42")
     masks.add_argument("--repeats", type=int, default=5)
-
-    precision = benches.add_parser("precision", help="rounding error and accuracy with secure aggregation, relative to the exact mean")
-    precision.add_argument("--rounds", type=int, default=10, help="length of the series of updates (10)")
-
-    masked = benches.add_parser("masked-round", help="a masked round with 5 s of training, relative to one without masks")
-    _size(masked, workers=8, mb=10.0)
-    masked.add_argument("--repeats", type=int, default=3)
 
     privacy = benches.add_parser("privacy", help="accuracy and epsilon with differential privacy, beside the same job without")
     privacy.add_argument("--seeds", type=int, default=3, help="number of pairs of runs (3)")
@@ -143,13 +104,6 @@ def parser() -> argparse.ArgumentParser:
     step.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
     step.add_argument("--steps", type=int, help="number of steps in each run (50 for mlp, 3 for resnet18)")
     step.add_argument("--threads", type=int, default=1, help="number of PyTorch's threads on both sides (1)")
-
-    plan = benches.add_parser("calibration", help="time to find the noise multiplier of a large plan, relative to Opacus")
-    plan.add_argument("--records", type=int, default=1_000_000, help="number of records; delta is its inverse (1000000)")
-    plan.add_argument("--batch-size", type=int, default=256, help="expected batch size (256)")
-    plan.add_argument("--epochs", type=int, default=10, help="number of epochs of all rounds (10)")
-    plan.add_argument("--epsilon", type=float, default=3.0, help="privacy budget (3)")
-    plan.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
 
     clients = benches.add_parser("client-privacy", help="accuracy and epsilon of 1,000 clients with client-level privacy, and without")
     clients.add_argument("--epsilons", type=float, nargs="+", default=[2.0, 8.0], help="privacy budgets (2 8)")
@@ -175,9 +129,6 @@ def parser() -> argparse.ArgumentParser:
     transports.add_argument("--downloads", action="store_true", help="compress them too, in a job of 4 workers instead of 10 of 100")
     transports.add_argument("--seeds", type=int, default=3, help="number of runs with each (3)")
 
-    optimizers = benches.add_parser("optimizers", help="accuracy of FedAvg, FedAvgM and FedAdam on unequal data")
-    optimizers.add_argument("--rounds", type=int, default=50, help="number of rounds of each run, at least 10 (50)")
-
     simulate = benches.add_parser("simulate", help="a round of simulated clients, relative to a plain loop with the same training")
     simulate.add_argument("--clients", type=int, default=1000, help="number of clients (1000)")
     simulate.add_argument("--per-round", type=int, default=100, help="number of clients that a round trains (100)")
@@ -195,11 +146,6 @@ def parser() -> argparse.ArgumentParser:
     peers.add_argument("--per-round", type=int, default=100, help="number of clients that a round trains (100)")
     peers.add_argument("--rounds", type=int, default=10, help="number of measured rounds; Flower runs one (10)")
     peers.add_argument("--repeats", type=int, default=5, help="number of runs of each (5)")
-
-    report = benches.add_parser("report", help="cost of the report of a small run and of one with many workers")
-    report.add_argument("--workers", type=int, default=1000, help="number of simulated workers in the large run (1000)")
-    report.add_argument("--rounds", type=int, default=100, help="number of rounds in the large run (100)")
-    report.add_argument("--repeats", type=int, default=5, help="number of small runs with and without report (5)")
 
     worker = benches.add_parser("worker-memory", help="peak memory of a PyTorch worker, relative to training without FedCore")
     worker.add_argument("--mb", type=float, default=200.0, help="size of the model in MB (200)")
@@ -225,10 +171,6 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
     match given.bench:
         case "round":
             return measure_round(given.workers, given.mb, tls=given.tls, repeats=given.repeats, rounds=given.rounds)
-        case "strategy":
-            return measure_strategy(given.workers, given.mb, given.repeats)
-        case "s3":
-            return measure_object_storage(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
         case "memory" if given.minutes:
             return measure_soak((given.workers or [16])[0], given.mb or 1.0, given.minutes)
         case "memory":
@@ -237,29 +179,15 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_study(given.rounds, given.faults, given.seed, given.keep)
         case "scale":
             return measure_scale(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
-        case "scrape":
-            return measure_scrape(given.workers, given.policies, repeats=given.repeats)
-        case "page":
-            return measure_page(given.workers, rounds=given.rounds, repeats=given.repeats)
         case "start":
             return measure_start(given.workers, repeats=given.repeats)
-        case "report":
-            return measure_report(given.workers, given.rounds, given.repeats)
         case "against":
             return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
         case "latency":
             link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain}
             return measure_latency(given.checkout, given.workers, given.mb, **link, rounds=given.rounds, pairs=given.pairs)
-        case "flower":
-            return measure_flower(given.clients, given.per_round, given.rounds)
         case "masks":
             return measure_masks(given.workers, given.mb, given.repeats, given.flower)
-        case "precision":
-            from bench.precision import measure_precision  # needs PyTorch
-
-            return measure_precision(given.rounds)
-        case "masked-round":
-            return measure_masked_round(given.workers, given.mb, given.repeats)
         case "lora":
             from bench.lora import measure_lora  # needs packages of its own
 
@@ -272,10 +200,6 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.private_step import measure_private_step  # needs PyTorch and Opacus
 
             return measure_private_step(given.model, given.repeats, given.steps, given.threads)
-        case "calibration":
-            from bench.private_step import measure_calibration  # as above
-
-            return measure_calibration(given.records, given.batch_size, given.epochs, given.epsilon, given.repeats)
         case "client-privacy":
             from bench.client_privacy import measure_client_privacy  # needs Opacus
 
@@ -292,8 +216,6 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_boosting(given.objective, given.rows, given.trees)
         case "bytes":
             return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds, downloads=given.downloads)
-        case "optimizers":
-            return measure_optimizers(given.rounds)
         case "simulate":
             from bench.simulate import measure_simulate  # needs PyTorch
 

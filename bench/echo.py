@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -41,14 +40,6 @@ class EchoTask:
         for values in weights.values():
             add_small(values, self._small)
         return Trained(weights, SAMPLES)
-
-
-class WaitingTask(EchoTask):
-    """Takes five seconds without using the processor, as a training on a GPU would."""
-
-    def train(self, weights: Weights, work: Work) -> Trained:
-        time.sleep(5)
-        return super().train(weights, work)
 
 
 def add_small(values: NDArray[np.float32], small: np.float32) -> None:

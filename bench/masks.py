@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 
 from bench.figures import machine, spread
-from bench.job import echo_job, start_coordinator, start_workers
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.secure_aggregation.encoding import EncodedUpdate, SecureCodec
 from fedcore.secure_aggregation.masks import Masks
@@ -54,31 +53,6 @@ def _worst_bytes_ratio(layout: Layout) -> float:
     """Return the size of an upload with the default encoding, for a model of the same size whose tensors use up the exact bytes."""
     split = layout.replaced([Tensor(f"w{index}", "F32", (10_000,), 0, 0) for index in range(layout.data_bytes // 40_000)])
     return SecureCodec(FixedPointEncoding()).size(split) / split.file_bytes
-
-
-def measure_masked_round(workers: int, megabytes: float, repeats: int) -> dict[str, Any]:
-    """Return the duration of a masked round with 5 s of training, relative to one in which workers send their weights."""
-    masks = "  security: {secureAggregation: {mode: required}}\n"
-    pairs = [(_round_seconds(workers, megabytes, masks), _round_seconds(workers, megabytes, "")) for _ in range(repeats)]
-    return {
-        "bench": "masked-round",
-        "workers": workers,
-        "mb": megabytes,
-        **spread("ratio", [ours / control for ours, control in pairs], 3),
-        **spread("round_s", [ours for ours, _ in pairs], 2),
-        **spread("control_s", [control for _, control in pairs], 2),
-        **machine(),
-    }
-
-
-def _round_seconds(workers: int, megabytes: float, more: str) -> float:
-    task = "bench.echo:WaitingTask"
-    with (
-        start_coordinator(echo_job(workers, megabytes, 3, task) + more) as coordinator,
-        start_workers(coordinator, workers, entrypoint=task),
-    ):
-        coordinator.finish()
-        return coordinator.seconds(2, 3) / 2
 
 
 def _mask(codec: SecureCodec, update: Update, workers: int) -> memoryview:

@@ -1,4 +1,4 @@
-"""The cost of differential privacy: ``python -m bench private-step`` for a step of DP-SGD, ``python -m bench calibration`` for a plan."""
+"""Measure a step of DP-SGD, relative to Opacus: ``python -m bench private-step``."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import opacus
 import torch
-from opacus.accountants.utils import get_noise_multiplier
 from torch import Tensor, nn
 
 from bench.figures import machine, spread, tell
-from fedcore.privacy import accounting
 from fedcore.privacy.noise import add_noise
 from fedcore.tasks import PrivateSteps, TorchTask, Work
 
@@ -129,37 +127,6 @@ def _opacus(module: nn.Module, data: tuple[Tensor, Tensor], batch_size: int, mod
             optimizer.zero_grad(set_to_none=True)
 
     return train
-
-
-def measure_calibration(records: int, batch_size: int, epochs: int, epsilon: float, repeats: int) -> dict[str, Any]:
-    """Time the search for the noise multiplier of a plan, in turn with that of Opacus, which stops within 0.01 of epsilon."""
-    warnings.filterwarnings("ignore", "Optimal order is the")
-    rate, steps, delta = batch_size / records, epochs * records // batch_size, 1 / records
-    accounting.calibrate_noise(1.0, 1, 1.0, delta)  # imports the accountant
-    noise: dict[str, float] = {}
-
-    def ours() -> None:
-        for cached in (accounting.calibrate_noise, accounting._compose, accounting._loss_of_one_step):  # noqa: SLF001 - as a new process
-            cached.cache_clear()
-        noise["noise_multiplier"] = accounting.calibrate_noise(rate, steps, epsilon, delta)
-
-    def theirs() -> None:
-        plan = {"target_epsilon": epsilon, "target_delta": delta, "sample_rate": rate, "steps": steps}
-        noise["opacus_noise_multiplier"] = get_noise_multiplier(**plan, accountant="prv")
-
-    pairs = [(_timed(ours), _timed(theirs)) for _ in range(repeats)]
-    return {
-        "bench": "calibration",
-        **spread("ratio", [own[0] / other[0] for own, other in pairs], 3),
-        **spread("seconds", [own[0] for own, _ in pairs], 2),
-        **spread("cpu_seconds", [own[1] for own, _ in pairs], 2),
-        **spread("opacus_cpu_seconds", [other[1] for _, other in pairs], 2),
-        **{name: round(value, 4) for name, value in noise.items()},
-        "records": records,
-        "steps": steps,
-        "epsilon": epsilon,
-        **machine(),
-    }
 
 
 def _timed(run: Callable[[], object], steps: int = 1) -> tuple[float, float]:

@@ -46,13 +46,13 @@ def measure_transports(transports: list[str], *, rounds: int, seeds: int, downlo
     return {"bench": "bytes", "rounds": rounds, "seeds": seeds, "weights": control, **results, "peak_mb": peak_mb, **machine()}
 
 
-def train_example(fields: dict[str, Any], *options: str, may_fail: bool = False) -> list[Event]:
-    """Run examples/numpy.yaml with these fields of its spec, by path, and return its events. It ``may_fail`` once it has started."""
+def train_example(fields: dict[str, Any]) -> list[Event]:
+    """Run examples/numpy.yaml with these fields of its spec, by path, and return its events."""
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
         changes = (f"--set=spec.{path}={value}" for path, value in fields.items())
-        command = [*FEDCORE, "run", "examples/numpy.yaml", "--no-report", "--run-dir", folder, *changes, *options]
+        command = [*FEDCORE, "run", "examples/numpy.yaml", "--no-report", "--run-dir", folder, *changes]
         done = subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True, timeout=900)
-        if done.returncode and not (may_fail and (Path(folder) / EVENTS).exists()):
+        if done.returncode:
             raise SystemExit(f"the run did not succeed: {done.stderr[-2000:]}")
         return list(read_events(Path(folder) / EVENTS))
 

@@ -94,30 +94,6 @@ def test_masks_cost_few_bytes():
 
 
 @pytest.mark.long
-def test_page_is_read_only_while_somebody_looks():
-    found = bench("page", "--workers", 2, "--rounds", 2, "--repeats", 1)
-    assert found["messages"] > 0
-    assert found["bytes"] > 100
-    assert {"ratio", "ratio_min", "ratio_max", "open_ms", "closed_ms", "machine"} <= found.keys()
-
-
-@pytest.mark.long
-def test_report():
-    found = bench("report", "--workers", 70, "--rounds", 3, "--repeats", 1)
-    assert {"end_s", "longer_s", "few", "many"} <= found.keys()
-    assert (found["many"]["workers"], found["many"]["rounds"]) == (70, 3)
-    assert all(0 < found[size]["html_mb"] < 2 for size in ("few", "many"))
-
-
-def test_scrape_shows_few_of_many_workers():
-    found = bench("scrape", "--workers", 210, "--policies", "auto", "--repeats", 2)
-    (row,) = found["rows"]
-    assert 300 < row["series"] < 6 * 210
-    assert 0 < row["gzip_bytes"] < row["bytes"] / 4
-    assert row["plain_ms"] > 0
-
-
-@pytest.mark.long
 def test_start():
     found = bench("start", "--workers", 2, "--repeats", 1)
     assert found["start_s"] > 0
