@@ -590,11 +590,9 @@ spec:
 
                       optimizer step from the global model towards the mean. ``trimmedmean``: the mean without the smallest and largest values, which is
 
-                      robust to a few bad updates. ``sum``: the sum of the updates, for counts. ``concat``: the tensors concatenated along the first axis,
-
-                      for trees. The result does not depend on the order of arrival.'
+                      robust to a few bad updates. The result does not depend on the order of arrival.'
                     type: string
-                    enum: [fedavg, fedavgm, fedadagrad, fedadam, fedyogi, trimmedmean, sum, concat]
+                    enum: [fedavg, fedavgm, fedadagrad, fedadam, fedyogi, trimmedmean]
                     default: fedavg
                   serverOptimizer:
                     description: 'Optimizer that steps from the global model towards the result of ``algorithm``, which must be ``fedavg`` or ``trimmedmean``.
@@ -609,7 +607,7 @@ spec:
 
                       ``trimmedmean`` has ``trim``, the fraction dropped at each end (0.2), and ``group``, the number of updates that are averaged
 
-                      first (2). ``concat`` has ``maxUpdateMiB``, the maximum size of an update (256).'
+                      first (2).'
                     type: object
                     maxProperties: 16
                     default: {}
@@ -632,7 +630,7 @@ spec:
 
                       ``norm``. By default, a value is rejected only if it is 2**100 times larger than both 1 and every value of its tensor in the global
 
-                      model. Not available with ``sum`` and ``concat``.'
+                      model.'
                     type: number
                     minimum: 0
                   clipNorm:
@@ -989,8 +987,6 @@ spec:
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'aggregation.algorithm concat cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
-              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'transport.upload weights cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.transport.upload) && self.transport.upload in [''weights''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'transport.upload bfloat16 cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
@@ -1007,8 +1003,6 @@ spec:
               rule: '!((has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) && has(self.simulation))'
             - message: 'aggregation.algorithm trimmedmean cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && has(self.simulation))'
-            - message: 'aggregation.algorithm concat cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
-              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''] && has(self.simulation))'
             - message: 'quorum.lateRounds cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
               rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.simulation))'
             - message: 'aggregation.compareUpdates cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
@@ -1025,54 +1019,6 @@ spec:
               rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'transport.upload bfloat16 cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'transport.upload int8 cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'quorum.lateRounds cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'aggregation.clipNorm cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.clipNorm) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'aggregation.maxShare cannot be used with aggregation.algorithm sum: it needs a mean that is weighted by samples, but sum counts each update once; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'transport.download cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'transport.maxChange cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.maxChange) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'aggregation.maxNorm cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.maxNorm) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'aggregation.compareUpdates cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'privacy.unit client cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'evaluation.baselines cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; remove one of the two'
-              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'task.script cannot be used with aggregation.algorithm sum: it needs updates that start from the global model, but sum starts each round from nothing; write the script as a task (task.entrypoint)'
-              rule: '!(has(self.task.script) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''sum''])'
-            - message: 'transport.upload bfloat16 cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'transport.upload int8 cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'quorum.lateRounds cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'aggregation.clipNorm cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.clipNorm) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'aggregation.maxShare cannot be used with aggregation.algorithm concat: it needs a mean that is weighted by samples, but concat takes no mean; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'transport.download cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'transport.maxChange cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.transport.maxChange) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'aggregation.maxNorm cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.maxNorm) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'aggregation.compareUpdates cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'privacy.unit client cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'evaluation.baselines cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; remove one of the two'
-              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
-            - message: 'task.script cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but concat starts each round from nothing; write the script as a task (task.entrypoint)'
-              rule: '!(has(self.task.script) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''concat''])'
             - message: 'aggregation.maxShare cannot be used with quorum.lateRounds: it currently needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.quorum.lateRounds) && self.quorum.lateRounds != 0)'
             - message: 'aggregation.compareUpdates cannot be used with quorum.lateRounds: it needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'

@@ -13,12 +13,11 @@ spec:
         temperature: number
         sex: [F, M, female, male]
         admitted: date
-  aggregation:
-    algorithm: sum
+  strategy:
+    entrypoint: fedcore.models.statistics:PooledStatistics
+    methods: [sums]
   security:
     secureAggregation: {mode: required}  # "off" if there are only two sites
-  quorum:
-    percent: 100                      # totals with and without a site would reveal that site's statistics
   startupDeadlineSeconds: 0           # wait as long as the sites need to approve their releases
   workers:
     replicas: 3

@@ -1,4 +1,4 @@
-"""Validate updates while they arrive, and compute their exact weighted mean or sum, or concatenate them.
+"""Validate updates while they arrive, and compute their exact weighted mean or sum.
 
 The mean is bit-identical regardless of arrival order, because ``samples * value`` is summed exactly and rounded only after the
 division. The code is pure: it reads files through callables, and the caller provides the threads.

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from fedcore.aggregation.concat import Concat
 from fedcore.aggregation.fedavg import FedAvg
 from fedcore.aggregation.server_optimizers import FEDADAGRAD, FEDADAM, FEDAVGM, FEDYOGI
 from fedcore.aggregation.trimmed_mean import TrimmedMean
-from fedcore.aggregation.unweighted_sum import Sum
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.protocol.capabilities import Option
     from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
-    from fedcore.tensors.safetensors_header import Layout
     from fedcore.tensors.validation import Checked
 
 
@@ -36,18 +33,6 @@ class Algorithm(Protocol):
         """What the algorithm needs from a job, and what it rules out."""
 
     @property
-    def builds_on_base(self) -> bool:
-        """Whether a global model depends on earlier ones. If not, it contains only the updates of its own round."""
-
-    @property
-    def any_length(self) -> bool:
-        """Whether the first axis of an update's tensors may differ in length from the global model's."""
-
-    @property
-    def widened(self) -> Mapping[str, str]:
-        """Dtypes that are widened in the first global model, because the initial weights' dtypes are too narrow for the results."""
-
-    @property
     def keeps_updates(self) -> bool:
         """Whether the files of added updates must be kept until `RoundAggregation.finish` has returned."""
 
@@ -60,9 +45,6 @@ class Algorithm(Protocol):
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates per round. The job's quorum must not be lower."""
-
-    def size_limit(self, base: Layout, parameters: Mapping[str, str]) -> tuple[int, str]:
-        """Return the maximum size of an update in bytes, ignoring header differences, and the name of what limits it."""
 
     def begin(
         self,
@@ -132,5 +114,5 @@ class RoundAggregation(Protocol):
 SERVER_OPTIMIZERS = {optimizer.name: optimizer for optimizer in (FEDAVGM, FEDADAGRAD, FEDADAM, FEDYOGI)}
 RULES = {rule.name: rule for rule in (FedAvg(), TrimmedMean())}
 """The algorithms that ``aggregation.serverOptimizer`` can follow."""
-ALGORITHMS: dict[str, Algorithm] = {"fedavg": RULES["fedavg"], **SERVER_OPTIMIZERS, **RULES, "sum": Sum(), "concat": Concat()}
+ALGORITHMS: dict[str, Algorithm] = {"fedavg": RULES["fedavg"], **SERVER_OPTIMIZERS, **RULES}
 """All algorithms, by name."""

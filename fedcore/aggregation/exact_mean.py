@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
 
@@ -60,7 +60,7 @@ class Workspace:
         How many functions ``start_all`` may run at the same time.
     start_all : callable
         See `StartAll`.
-    begin_mean : callable (base, workspace, total) -> Mean, optional
+    begin_mean : callable (base, workspace) -> Mean, optional
         Creates the accumulator of a round, if the job has one of its own. By default, `ExactMean`.
     """
 
@@ -71,9 +71,9 @@ class Workspace:
         self._begin_mean = begin_mean or ExactMean
         self._sums: list[Integers] = []
 
-    def begin_mean(self, base: BaseVersion, *, total: bool = False) -> Mean:
-        """Begin the weighted mean of a round, or with ``total`` its plain sum."""
-        return self._begin_mean(base, self, total=total)
+    def begin_mean(self, base: BaseVersion) -> Mean:
+        """Begin the weighted mean of a round."""
+        return self._begin_mean(base, self)
 
     def sums(self, blocks: Sequence[int]) -> list[Integers]:
         """Return uninitialized int64 arrays of shape (blocks, 64), one per block count. They are reused if the counts are unchanged."""
@@ -102,13 +102,6 @@ class MeanPiece:
     raw: Raw
 
 
-@runtime_checkable
-class ListsUpdates(Protocol):
-    """A `Mean` that knows the index of the worker and the samples of each update that was added."""
-
-    updates: list[tuple[int, int]]
-
-
 class Mean(Protocol):
     """Accumulates the updates of one round. `ExactMean` documents the methods."""
 
@@ -120,7 +113,7 @@ class Mean(Protocol):
 
 
 class ExactMean:
-    """Weighted mean of updates, or their sum. Its bytes do not depend on the order in which they are added.
+    """Weighted mean of updates, or the sum of tensors with the role ``sum``. Its bytes do not depend on the order of the updates.
 
     Parameters
     ----------
@@ -128,19 +121,15 @@ class ExactMean:
         The global model from which the workers trained. It must stay readable.
     workspace : Workspace, optional
         Memory and threads. An earlier mean with the same workspace must not be used anymore.
-    total : bool
-        Compute the sum instead: each update counts once, regardless of its sample count.
     only : collection of int, optional
         Indices of the tensors to average, if not all.
     """
 
-    def __init__(
-        self, base: BaseVersion, workspace: Workspace | None = None, *, total: bool = False, only: Collection[int] | None = None
-    ) -> None:
+    def __init__(self, base: BaseVersion, workspace: Workspace | None = None, *, only: Collection[int] | None = None) -> None:
         self.updates: list[tuple[int, int]] = []
         """Index of the worker and samples of each update that was added."""
         self._base = base
-        self._summed = [base.layout.is_summed(tensor, total=total) for tensor in base.layout.tensors]
+        self._summed = [base.layout.is_summed(tensor) for tensor in base.layout.tensors]
         self._workspace = workspace or Workspace()
         self._dtypes = [dtype_of(tensor) for tensor in base.layout.tensors]
         tensors = {index: one for index, one in enumerate(base.layout.tensors) if one.values and (only is None or index in only)}

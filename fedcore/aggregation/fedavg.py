@@ -10,17 +10,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.aggregation.contributors import dump_contributors
-from fedcore.aggregation.exact_mean import ListsUpdates, Workspace
+from fedcore.aggregation.exact_mean import Workspace
 from fedcore.protocol.capabilities import Option
-from fedcore.tensors.model_file import BaseVersion, PartialSum, StoredFile, UpdateFile, VersionWriter, Write
+from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, VersionWriter, Write
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.aggregation.algorithms import RoundAggregation
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.tensors.safetensors_header import Layout
     from fedcore.tensors.validation import Checked
 
 
@@ -28,14 +26,8 @@ class FedAvg:
     """The algorithm ``fedavg``. It has no parameters and no state."""
 
     name = "fedavg"
-    builds_on_base = True
-    any_length = False
-    widened: Mapping[str, str] = {}
     keeps_updates = False
     keeps_state = False
-    total = False
-    """Whether to add the updates, each counted once, without dividing by their samples; see `Sum`."""
-
     parameter_names: tuple[str, ...] = ()
 
     @property
@@ -52,11 +44,6 @@ class FedAvg:
         del parameters
         return 1
 
-    def size_limit(self, base: Layout, parameters: Mapping[str, str]) -> tuple[int, str]:
-        """Return the size of the global model."""
-        del parameters
-        return base.file_bytes, "the global model"
-
     def begin(
         self,
         base: BaseVersion,
@@ -67,18 +54,17 @@ class FedAvg:
     ) -> RoundAggregation:
         """Start the aggregation of a round."""
         del state
-        return _MeanRound(base, self.begin_mean(base, parameters, workspace or Workspace(), seed), total=self.total)
+        return _MeanRound(base, self.begin_mean(base, parameters, workspace or Workspace(), seed))
 
     def begin_mean(self, base: BaseVersion, parameters: Mapping[str, str], workspace: Workspace, seed: str) -> Mean:
         """Return the accumulator that combines the updates. A server optimizer starts from its result."""
         del parameters, seed
-        return workspace.begin_mean(base, total=self.total)
+        return workspace.begin_mean(base)
 
 
 class _MeanRound:
-    def __init__(self, base: BaseVersion, mean: Mean, *, total: bool) -> None:
+    def __init__(self, base: BaseVersion, mean: Mean) -> None:
         self._base = base
-        self._total = total
         self._mean = mean
 
     def add(self, *updates: UpdateFile) -> None:
@@ -87,11 +73,7 @@ class _MeanRound:
     def finish(self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()) -> Checked:
         del write_state
         pieces = self._mean.pieces(*last)
-        metadata = None
-        if self._total and isinstance(self._mean, ListsUpdates):
-            others = [(update.index, update.samples) for update in last if not isinstance(update, PartialSum)]
-            metadata = dump_contributors(dict([*self._mean.updates, *others]))
-        writer = VersionWriter(self._base.layout, write, metadata)
+        writer = VersionWriter(self._base.layout, write)
         for piece in pieces:
             writer.append(piece.index, piece.raw)
         return writer.finish()

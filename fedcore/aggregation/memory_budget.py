@@ -41,15 +41,12 @@ class MemoryBudget:
     ----------
     base : Checked
         The global model from which the workers train.
-    like_base : bool
-        Whether updates have magnitudes similar to the global model's. If not, any that are typical of trained weights are expected.
     """
 
-    def __init__(self, base: Checked, *, like_base: bool = True) -> None:
+    def __init__(self, base: Checked) -> None:
         self._layout = base.layout
-        self._compared = "from the global model" if like_base else "from each other"
         exponents = self._joined(base)
-        self._base = self._all = np.where((exponents[1] == -NO_EXPONENT) | (not like_base), _ANY, exponents)
+        self._base = self._all = np.where(exponents[1] == -NO_EXPONENT, _ANY, exponents)
         self._ends = np.cumsum([exponents.shape[1] for exponents in base.exponents], dtype=np.int64)
         usual = np.array([_DOUBLE_PLANES if tensor.dtype == "F64" else 0 for tensor in base.layout.tensors], np.int16)
         self._usual = np.maximum(_planes(self._base), np.repeat(usual, np.diff(self._ends, prepend=0)))
@@ -75,8 +72,8 @@ class MemoryBudget:
             return None
         worst = int(np.argmax([part.sum() for part in np.split(planes, self._ends[:-1])]))
         return (
-            f"its values differ so much {self._compared}, most in tensor {self._layout.tensors[worst].name!r}, that exact sums would need "
-            f"{alone / 1e6:.0f} MB more; allowed: {self._limit / 1e6:.0f} MB. Has the training diverged?"
+            f"its values differ so much from the global model, most in tensor {self._layout.tensors[worst].name!r}, that exact sums "
+            f"would need {alone / 1e6:.0f} MB more; allowed: {self._limit / 1e6:.0f} MB. Has the training diverged?"
         )
 
     def add(self, update: Checked) -> None:

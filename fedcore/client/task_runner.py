@@ -111,7 +111,6 @@ class TaskRunner:
         self._slow = options.slow
         self._model_file = options.model_file
         self._parameters = welcome.parameters
-        self._any_length = welcome.any_length
         self._has_strategy = welcome.methods is not None
         trains = welcome.evaluator is None
         index = welcome.index if welcome.evaluator is None else welcome.replicas + welcome.evaluator
@@ -277,7 +276,7 @@ class TaskRunner:
         seconds = time.monotonic() - began
         if not activity.superseded.is_set():
             with self._user_code(action):
-                file.overwrite(trained.weights, any_length=self._any_length if request is None else request.call.any_length, method=method)
+                file.overwrite(trained.weights, any_length=request is not None and request.call.any_length, method=method)
                 if private is not None and not private.released and xxh3_128_digest(file.body) != before:
                     raise NotPrivateError(
                         "the task changed the model without calling work.private.noisy_mean, so its update has no noise and was not sent"

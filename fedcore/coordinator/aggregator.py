@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.codecs.codec import PLAIN
@@ -28,7 +27,7 @@ from fedcore.files.fingerprint import hash_file
 from fedcore.protocol.events import PrecisionLost
 from fedcore.secure_aggregation.encoding import SecureCodec
 from fedcore.secure_aggregation.mean import MaskedMean
-from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, has_dtype, memory_reader, write_widened
+from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
 from fedcore.tensors.request import REQUEST, RequestFile
 from fedcore.tensors.update import ModelBytes, Update
 from fedcore.tensors.validation import Checked, check_file
@@ -57,6 +56,8 @@ if TYPE_CHECKING:
 _MAX_LANES = 4
 """Threads that compute at the same time. More gain nothing, because memory is the bottleneck."""
 _LISTED_TENSORS = 20
+_MAX_CONCAT_BYTES = 256 * 2**20
+"""Maximum size of a reply that is concatenated, which its request does not limit."""
 _WORTH_A_THREAD_BYTES = 2**20
 """Updates are batched until they reach this total size or the round closes, because a thread handoff costs more than a small update."""
 
@@ -115,7 +116,7 @@ class Aggregator:
         self._encoding, self._groups = spec.grid, spec.groups
         self._seed = spec.seed
         self._download = spec.download_compression
-        self._algorithm = self._rule = spec.aggregation.rule
+        self._algorithm = spec.aggregation.rule
         self._takes_requests = spec.strategy is not None
         self._keeps_updates = False
         self._parameters = spec.aggregation.parameters
@@ -140,6 +141,8 @@ class Aggregator:
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
         self.base: BaseVersion | None = None
+        self.any_length = False
+        """Whether the open round concatenates its replies. They may then differ in length, and are kept instead of added."""
 
     def begin(self, stored: StoredVersion) -> None:
         """Start the next round from this global model."""
@@ -147,17 +150,17 @@ class Aggregator:
         self._bases = {number: one for number, one in self._bases.items() if number == stored.version} | {stored.version + 1: stored}
         request = _read_request(stored) if self._takes_requests else None
         self.base = BaseVersion(stored.checked, _open(stored.path)) if request is None else _blank_reply(request)
-        self._algorithm = ALGORITHMS["concat"] if request is not None and request.call.any_length else self._rule
+        self.any_length = request is not None and request.call.any_length
         self._keeps_updates = self._algorithm.keeps_updates or (request is not None and not request.call.is_additive)
-        unlimited = self._has_own_mean or self._codec.additive or self._algorithm.keeps_updates
-        self._budget = None if unlimited else MemoryBudget(self.base.checked, like_base=self._algorithm.builds_on_base)
+        unlimited = self._has_own_mean or self._codec.additive or self._algorithm.keeps_updates or self.any_length
+        self._budget = None if unlimited else MemoryBudget(self.base.checked)
         state = None if stored.optimizer is None else StoredFile(stored.optimizer, _open(stored.optimizer_path))
         self._aggregation = self._algorithm.begin(self.base, self._parameters, state, self._workspace, f"{self._seed}:{stored.version + 1}")
 
-    def _begin_masked(self, base: BaseVersion, workspace: Workspace, *, total: bool) -> MaskedMean:
+    def _begin_masked(self, base: BaseVersion, workspace: Workspace) -> MaskedMean:
         assert self._encoding is not None
         assert self._stored is not None
-        self._masked = MaskedMean(base, self._encoding, self._groups(self._stored.version + 1), workspace, total=total)
+        self._masked = MaskedMean(base, self._encoding, self._groups(self._stored.version + 1), workspace)
         return self._masked
 
     def base_of(self, round_number: int) -> BaseVersion:
@@ -165,11 +168,6 @@ class Aggregator:
         stored = self._bases[round_number]
         assert self.base is not None
         return self.base if stored is self._stored else BaseVersion(stored.checked, _open(stored.path))
-
-    @property
-    def any_length(self) -> bool:
-        """Whether the first axis of an upload's tensors may have any length in the open round."""
-        return self._algorithm.any_length
 
     def refusal(self, upload: Upload) -> str | None:
         """Return why there is no memory for the sums with this update, or None."""
@@ -186,7 +184,9 @@ class Aggregator:
         assert self.base is not None
         if codec is not PLAIN:
             return codec.size(self.base.layout), "the job's encoding"
-        return self._algorithm.size_limit(self.base.layout, self._parameters)
+        if self.any_length:
+            return _MAX_CONCAT_BYTES, "the reduction concat"
+        return self.base.layout.file_bytes, "the global model"
 
     def merge(
         self,
@@ -259,7 +259,8 @@ class Aggregator:
     def _add(self, batch: Sequence[_Accepted]) -> list[_Accepted]:
         assert self._aggregation is not None
         added = [replace(accepted, file=self._transform(accepted)) for accepted in batch]
-        self._aggregation.add(*(accepted.file for accepted in added))
+        if not self.any_length:
+            self._aggregation.add(*(accepted.file for accepted in added))
         return added
 
     def _transform(self, accepted: _Accepted) -> UpdateFile:
@@ -353,8 +354,6 @@ class Aggregator:
 
     def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any], version: int) -> StoredVersion:
         assert file is not None
-        if has_dtype(file.checked.layout, widened := self._rule.widened):
-            return self._versions.create(version, lambda write, _write_state: write_widened(file, widened, write), state)
         return self._versions.adopt(file, file.checked.layout.file_bytes, state, version)
 
     def _hash(self, path: Path) -> str:

@@ -326,7 +326,7 @@ class Coordinator:
         given = job.spec.task.initial_weights
         initial = None
         if resumed is None and given:
-            initial = open_initial(options.job.parent / given, options.run_dir / SPOOL, any_length=job.spec.aggregation.any_length)
+            initial = open_initial(options.job.parent / given, options.run_dir / SPOOL)
         reopen_run(options.run_dir, self._continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
         write_atomically(options.run_dir / JOB, dump_job(job))

@@ -14,7 +14,7 @@ from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.privacy.client_level.curator import Curator
 from fedcore.privacy.errors import AccountingError
 from fedcore.report.trackers import TrackerError, Trackers, find_trackers
-from fedcore.tensors.model_file import HALF_AS_SINGLE, StoredFile, has_dtype, write_widened
+from fedcore.tensors.model_file import StoredFile, has_half_precision, write_widened
 from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file, read_exactly
 
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ def read_token_key(path: Path | None) -> str:
         raise StartupError(f"--token-key: {error}") from None
 
 
-def open_initial(path: Path, spool: Path, *, any_length: bool = False) -> Upload:
+def open_initial(path: Path, spool: Path) -> Upload:
     """Open and check the job's initial weights; those in half precision are converted in the folder ``spool``.
 
     Many checkpoints are stored in bfloat16 for networks that train in float32. In half precision, small training steps would be
-    lost. With ``any_length``, see `UpdateValidator`, the tensors are not trainable weights and are left unchanged.
+    lost.
     """
     location = "spec.task.initialWeights"
     with ExitStack() as refused:
@@ -55,14 +55,14 @@ def open_initial(path: Path, spool: Path, *, any_length: bool = False) -> Upload
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             refused.callback(os.close, descriptor)
             file = SpoolFile(descriptor, os.fstat(descriptor).st_size)
-            checked = check_file(file.readinto_at, file.position, any_length=any_length)
+            checked = check_file(file.readinto_at, file.position)
             if isinstance(checked, Rejected):
                 raise StartupError(f"{location}: {path} cannot be used: {checked.reason}: {checked.detail}")
-            if not any_length and has_dtype(checked.layout, HALF_AS_SINGLE):
+            if has_half_precision(checked.layout):
                 spool.mkdir(parents=True, exist_ok=True)
                 with TemporaryFile(dir=spool) as copy:
                     wide = SpoolFile(os.dup(copy.fileno()))
-                checked, file = write_widened(StoredFile(checked, file.readinto_at), HALF_AS_SINGLE, wide.write), wide
+                checked, file = write_widened(StoredFile(checked, file.readinto_at), wide.write), wide
             else:
                 refused.pop_all()
         except OSError as error:

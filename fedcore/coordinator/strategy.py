@@ -150,7 +150,11 @@ class StrategyAggregator(Aggregator):
         assert self._aggregation is not None
         assert self._stored is not None
         self._aggregate.seek(0)
-        self._aggregation.finish(self._append, last=last)
+        if not self.any_length:
+            self._aggregation.finish(self._append, last=last)
+        else:  # nothing is added up, so the blank reply stands in for the aggregate
+            assert self.base is not None
+            self._append(_read(self.base))
         summed = time.monotonic()
         each = sorted([*(one.file for one in self._kept), *last], key=lambda update: update.index) if self._keeps_updates else []
         with self._aggregate.getbuffer() as whole, whole[: self._aggregate.tell()] as aggregate:

@@ -142,8 +142,7 @@ class Engine(Driver):
 
     def _open_round(self, now: float) -> None:
         version, every = self.version or 0, self.spec.evaluation.every_rounds
-        is_model = self.state.is_model and (version > 0 or not self.spec.aggregation.total)  # a sum begins with placeholders
-        self.dispatcher.training.open(now, evaluate=is_model and every > 0 and version % every == 0)
+        self.dispatcher.training.open(now, evaluate=self.state.is_model and every > 0 and version % every == 0)
 
     def _begin_final(self, kind: TaskKind, now: float) -> None:
         """Give a task to every worker that has ever registered: after a restart, they may still return."""

@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
 def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None) -> Welcome:
     """Return the reply to a registration, or without a worker only the terms of the job. `Feature.on_register` may add to it."""
-    aggregation = spec.aggregation
     welcome = Welcome(
         session="" if worker is None else worker.session,
         run_id=run_id,
@@ -31,9 +30,7 @@ def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None) -> Welco
         private = spec.privacy_plan is not None or None
         return welcome.model_copy(update={"evaluator": worker.index - spec.workers.trainers, "trained_privately": private})
     training = {
-        "any_length": aggregation.any_length,
-        "total": aggregation.total or None,
-        "clip_norm": aggregation.clip_norm,
+        "clip_norm": spec.aggregation.clip_norm,
         "compression": spec.compression,
         # The others may change while the job runs, and only the coordinator applies them.
         "transforms": {path: value for path, value in spec.transforms.items() if path.partition(".")[0] in DEFINING_PARTS},

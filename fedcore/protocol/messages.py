@@ -246,8 +246,6 @@ class PrivacyPlan(Message):
 class ClientSums(Message):
     """How a worker adds the updates of simulated clients (``spec.simulation``)."""
 
-    total: bool = False
-    """Whether all updates have equal weight, regardless of their sample counts."""
     max_norm: float | None = None
     """``spec.aggregation.maxNorm``."""
     clients: str = ""
@@ -278,10 +276,6 @@ class Welcome(Message):
     resumable_uploads: bool | None = None
     """True if the coordinator can resume an upload, and takes it in parts; see `DIGEST_HEADER`."""
     parameters: dict[str, str]
-    any_length: bool = False
-    """Whether the first axis of an update's tensors may have a different length than in the global model."""
-    total: bool | None = None
-    """True if updates are summed or concatenated rather than applied as deltas: ``sum`` and ``concat``."""
     clip_norm: float | None = Field(None, gt=0)
     """If set, the worker clips its delta to this L2 norm."""
     compression: str | None = None

@@ -125,7 +125,7 @@ class DeviceRunner:
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
         """Have the devices train from the weights in ``file`` or answer the ``request``, and write the aggregate to ``file``."""
         needs_all = request is not None and request.call.needs_all
-        if request is not None and {one.reduce for one in request.call.reply.values()} - (ADDITIVE if needs_all else {"mean"}):
+        if request is not None and request.call.reductions - (ADDITIVE if needs_all else {"mean"}):
             reason = f"{DECLINED}: a relay can only average the replies of its devices, or add those of all"
             return UpdateReport(base="" if order.base is None else order.base.id, declined=reason)
         report = self._call(self._carry_out(order, file if request is None else request.file, needs_all=needs_all))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.protocol.events import (
     ClientStateLost,
     ClientsUnbatched,
@@ -82,7 +81,6 @@ def summarize(
     with_quorum: dict[int, bool] = {}
     """Whether each completed round had its quorum."""
     opened: RoundOpened | None = None
-    adds_up = True
     epsilon: float | None = None
     latest: set[str] = set()
     """Workers with an accepted update in the latest round."""
@@ -109,13 +107,13 @@ def summarize(
 
     def after_round(end: RoundOpened | RoundClosed) -> set[str]:
         counted = latest | {worker for resume, number, worker in late if (resume, number) == (end.resume, end.round)}
-        return contributors | counted if adds_up else counted
+        return contributors | counted
 
     for event in events:
         last = event
         match event:
             case RunStarted():
-                started, size, adds_up = started or event, event, _adds_up(event.aggregation)
+                started, size = started or event, event
             case SpecChanged():
                 size = event
             case WorkerRegistered():
@@ -265,12 +263,6 @@ def _selection(
     return {key: value for key, value in known.items() if value is not None}
 
 
-def _adds_up(aggregation: str | None) -> bool:
-    """Return whether the model accumulates the updates of all rounds. With some algorithms it reflects only the last round."""
-    algorithm = ALGORITHMS.get(aggregation or "")
-    return algorithm is None or algorithm.builds_on_base
-
-
 def _left_out(registered: Iterable[str], contributors: set[str], replicas: int) -> list[str]:
     """Return the workers whose updates are not in the model. Workers that never registered are named by their index."""
     missing = replicas - len(contributors)
@@ -309,8 +301,7 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     names, rounds = summary.get("workers_left_out") or [], summary["rounds_completed"]
     if names and rounds:
         whose = "its data is" if len(names) == 1 else "their data is"
-        missed = f"took part in 0 of {count(rounds, 'round')}" if _adds_up(summary.get("aggregation")) else "missed the last round"
-        sentences.append(f"{first_names(names, 5)} {missed}: {whose} not in this model")
+        sentences.append(f"{first_names(names, 5)} took part in 0 of {count(rounds, 'round')}: {whose} not in this model")
     unfinished = summary.get("workers_unfinished") or {}
     if unfinished:
         listed = first_names([f"{name} ({why})" for name, why in unfinished.items()], 5)

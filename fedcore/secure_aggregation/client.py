@@ -65,7 +65,7 @@ class SecureAggregationClient(Protection):
         assert welcome.masking is not None
         assert welcome.grid is not None
         _check_terms(options, welcome.masking)
-        self.codec = SecureCodec(welcome.grid, total=bool(welcome.total))
+        self.codec = SecureCodec(welcome.grid)
         self._run, self._terms = welcome.run_id, welcome.signed_terms
         self._epochs = welcome.masking.min_epochs, welcome.masking.max_epochs
         self._seeds = welcome.seed, welcome.index

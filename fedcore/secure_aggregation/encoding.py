@@ -129,11 +129,6 @@ def step_exponent(exponent: int, width: int) -> int:
     return exponent - (width - SCALED_HEADROOM_BITS)
 
 
-def origin(dtype: Dtype, base: Raw, *, total: bool) -> Raw:
-    """Return what deltas are measured from, with the shape (n,) and dtype of ``base``. In a sum that is zero, except for constants."""
-    return np.where(dtype.not_finite(base), base, base.dtype.type(0)) if total else base
-
-
 class EncodedUpdate(SealedUpdate):
     """A valid update, which can leave the worker only with masks. Create it with `SecureCodec.encode`.
 
@@ -143,18 +138,17 @@ class EncodedUpdate(SealedUpdate):
         For each scaled tensor, a multiple of 4 such that all weighted deltas are below ``2**exponent``, or `NO_CHANGE`.
     """
 
-    def __init__(self, update: Update, upload: UploadFormat, exponents: Sequence[int], *, total: bool) -> None:
+    def __init__(self, update: Update, upload: UploadFormat, exponents: Sequence[int]) -> None:
         self.exponents = tuple(exponents)
         self._update = update
         self._upload = upload
-        self._total = total
 
     @property
     def is_empty(self) -> bool:
         """Whether the update has the bits of the global model."""
         update = self._update
         chunks = ((section.tensor, *chunk) for section in self._upload.sections for chunk in section.chunks())
-        is_sum = any(update.base.layout.is_summed(tensor, total=self._total) for tensor in update.base.layout.tensors)
+        is_sum = any(update.base.layout.is_summed(tensor) for tensor in update.base.layout.tensors)
         return not is_sum and all(np.array_equal(update.weights.view(*chunk), update.base.view(*chunk)) for chunk in chunks)
 
     def mask(self, exponents: Sequence[int], masks: Masks) -> memoryview:
@@ -162,13 +156,13 @@ class EncodedUpdate(SealedUpdate):
         body = np.empty(self._upload.size_bytes, np.uint8).data
         for section in self._upload.sections:
             dtype = dtype_of(section.tensor)
-            weight = 1 if self._update.base.layout.is_summed(section.tensor, total=self._total) else self._update.samples
+            weight = 1 if self._update.base.layout.is_summed(section.tensor) else self._update.samples
             for start, count in section.chunks():
                 new = self._update.weights.view(section.tensor, start, count)
                 if section.scale is None:
                     words = _exact_words(dtype, new, weight, section.digits)
                 else:
-                    old = origin(dtype, self._update.base.view(section.tensor, start, count), total=self._total)
+                    old = self._update.base.view(section.tensor, start, count)
                     words = _scaled_words(dtype, old, new, weight, exponents[section.scale], section.width)
                 masks.apply(words, section.width)
                 section.pack(words, body[section.byte_offset(start) :])
@@ -229,16 +223,13 @@ class SecureCodec(Codec):
     ----------
     encoding : FixedPointEncoding
         The job's encoding.
-    total : bool
-        Whether updates are summed without weights, instead of averaged.
     """
 
     additive = True
 
-    def __init__(self, encoding: FixedPointEncoding, *, total: bool = False) -> None:
+    def __init__(self, encoding: FixedPointEncoding) -> None:
         self.name = f"fixed{encoding.width}"
         self._encoding = encoding
-        self._total = total
 
     def encode(self, update: Update) -> EncodedUpdate | Rejected:
         """Check an update, since nobody else can once it is masked, and seal it. A rejection quotes no number from the update."""
@@ -260,11 +251,11 @@ class SecureCodec(Codec):
                     detail = f"tensor {tensor.name!r} has a value far from the global model; has training diverged?"
                     return Rejected(Rejection.OUT_OF_RANGE, detail)
             if section.scale is not None:
-                bits = math.frexp(largest)[1] + (0 if layout.is_summed(tensor, total=self._total) else (update.samples - 1).bit_length())
+                bits = math.frexp(largest)[1] + (0 if layout.is_summed(tensor) else (update.samples - 1).bit_length())
                 exponents.append(-(-bits // 4) * 4 if largest else NO_CHANGE)
         if encoding.max_norm is not None and math.sqrt(squares) > encoding.max_norm:
             return Rejected(Rejection.NORM, f"the L2 norm of its delta exceeds maxNorm ({encoding.max_norm:g})")
-        return EncodedUpdate(update, upload, exponents, total=self._total)
+        return EncodedUpdate(update, upload, exponents)
 
     def _measure(self, update: Update, section: Section) -> tuple[float, float]:
         """Return the largest absolute delta of a float tensor, and the sum of the squares if the job limits the norm."""
@@ -273,7 +264,6 @@ class SecureCodec(Codec):
         largest = squares = 0.0
         for start in range(0, tensor.values, CHUNK_VALUES):
             old, new = (model.view(tensor, start, min(CHUNK_VALUES, tensor.values - start)) for model in (update.base, update.weights))
-            old = origin(dtype, old, total=self._total)
             with np.errstate(invalid="ignore", over="ignore"):
                 # Rounding to float32 keeps a delta on the same side of each power of two.
                 peak = _peak(new.view("<f4") - old.view("<f4")) if dtype.code == "F32" and not has_limit else math.nan

@@ -18,7 +18,6 @@ from fedcore.secure_aggregation.encoding import (
     SCALED_HEADROOM_BITS,
     UploadFormat,
     lowest_bit,
-    origin,
     step_exponent,
 )
 from fedcore.secure_aggregation.ring import DIGIT_BITS, add_packed, carry, signed
@@ -76,9 +75,7 @@ class MaskedMean:
         Names of the tensors whose change is too small for the scale that a group agreed on. `unmask` finds them.
     """
 
-    def __init__(
-        self, base: BaseVersion, encoding: FixedPointEncoding, groups: Iterable[WorkerGroup], workspace: Workspace, *, total: bool = False
-    ) -> None:
+    def __init__(self, base: BaseVersion, encoding: FixedPointEncoding, groups: Iterable[WorkerGroup], workspace: Workspace) -> None:
         self.updates: list[tuple[int, int]] = []
         self.imprecise: set[str] = set()
         self._base = base
@@ -86,7 +83,6 @@ class MaskedMean:
         self._chunks = [(section, *chunk) for section in self._upload.sections for chunk in section.chunks()]
         self._group_of = {index: group.number for group in groups for index in group.organisations}
         self._workspace = workspace
-        self._total = total
         self._sums: dict[int, Words] = {}
         self._exponents: dict[int, Sequence[int]] = {}
         self._names: dict[int, str] = {}
@@ -197,7 +193,7 @@ class MaskedMean:
 
     def _pieces(self, groups: Sequence[int]) -> Iterator[MeanPiece]:
         exact = [section for section in self._upload.sections if section.scale is None]
-        mean = ExactMean(self._base, total=self._total, only={section.position for section in exact})
+        mean = ExactMean(self._base, only={section.position for section in exact})
         for section in exact:
             dtype = dtype_of(section.tensor)
             for part in mean.parts[section.tensor.name]:
@@ -220,8 +216,8 @@ class MaskedMean:
             if section.scale is None:
                 continue
             dtype, delta = dtype_of(section.tensor), np.zeros(count)
-            raw = origin(dtype, self._read(section, start, count), total=self._total)
-            divisor = 1 if self._base.layout.is_summed(section.tensor, total=self._total) else samples
+            raw = self._read(section, start, count)
+            divisor = 1 if self._base.layout.is_summed(section.tensor) else samples
             moved = np.empty_like(raw)
             try:
                 with np.errstate(over="raise", invalid="ignore"):

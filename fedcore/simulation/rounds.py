@@ -64,7 +64,6 @@ class SimulatedRounds(Feature):
         if self._max_share is not None and hello.samples:
             self._samples[own.start : own.stop] = map(int, hello.client_samples.split(","))
         sums = ClientSums(
-            total=spec.aggregation.total,
             max_norm=spec.aggregation.max_norm,
             clients=format_indexes(own),
             census=self._max_share is not None,

@@ -268,9 +268,9 @@ class _PartialSum:
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._mean = ExactMean(self._base, workspace, total=sums.total) if sums.clip is None else ClippedSum(self._base, sums.clip)
+        self._mean = ExactMean(self._base, workspace) if sums.clip is None else ClippedSum(self._base, sums.clip)
         # With this limit, one client's update could cause another's to be rejected. A clipped sum does not need it.
-        self._budget = MemoryBudget(checked, like_base=not sums.total) if sums.clip is None else None
+        self._budget = MemoryBudget(checked) if sums.clip is None else None
 
     def accept(self, index: int, contribution: Contribution, registered: int) -> str | None:
         """Keep a client's update for `add_accepted`, or return why the coordinator would reject it."""

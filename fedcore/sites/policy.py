@@ -47,6 +47,8 @@ REFUSED = str(Cause.POLICY)
 _TOO_FEW_SAMPLES = "it has fewer samples than data.minSamples in the policy"
 """Unlike `REFUSED`, this is no fault of the coordinator, so the job needs no new approval."""
 REGRESSION, BOOSTING = "fedcore.models.regression:task", "fedcore.models.boosting:BoostingTask"
+_SUMS = "sums"
+"""The method of `fedcore.tasks.statistics`."""
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 
 
@@ -123,7 +125,7 @@ class StatisticsRule(Model):
             raise ValueError(f"{self.person} identifies a person, so it cannot be among the columns")
         return self
 
-    def check(self, parameters: Mapping[str, str], *, is_sum: bool) -> list[str]:
+    def check(self, parameters: Mapping[str, str], methods: Iterable[str]) -> list[str]:
         """Return the policy violations in a statistics job."""
         from fedcore.tasks.statistics.question import read_question  # slow to import, and most workers do not need it
 
@@ -131,7 +133,9 @@ class StatisticsRule(Model):
             unlisted = [f"column {name} may not be described" for name in read_question(parameters) if name not in self.columns]
         except InvalidParameterError as error:
             return [str(error)]
-        return unlisted + ([] if is_sum else ["statistics need aggregation.algorithm: sum"])
+        if list(methods) != [_SUMS]:
+            return [*unlisted, f"statistics need a strategy with the methods [{_SUMS}]; see docs/statistics.md"]
+        return unlisted
 
 
 class RelaySettings(Model):
@@ -215,7 +219,8 @@ class JobRule(Model):
 
     def check_methods(self, methods: Iterable[str]) -> list[str]:
         """Return the policy violations in the methods that the job's strategy may call."""
-        return [f"it may call {name}(), which is not listed under methods" for name in methods if name not in {"train", *self.methods}]
+        allowed = {"train", *self.methods, *(() if self.statistics is None else [_SUMS])}
+        return [f"it may call {name}(), which is not listed under methods" for name in methods if name not in allowed]
 
     def check_work(self, epochs: float, last_round: int) -> list[str]:
         """Return the policy violations in the amount of work."""
@@ -268,7 +273,7 @@ class JobRule(Model):
         relay = [] if self.relay is None else _check_relay(offer)
         work += [_TRAINS] if self.evaluate_only and not offer.evaluate_only else []
         if self.statistics is not None:
-            work += self.statistics.check(offer.parameters, is_sum=offer.algorithm == "sum")
+            work += self.statistics.check(offer.parameters, offer.methods)
             work += ["it has several worker slots for the site, whose table would count more than once"] if len(offer.indexes) > 1 else []
         if offer.entrypoint in {REGRESSION, BOOSTING} and len(offer.indexes) > 1 and "{index}" not in offer.parameters.get("table", ""):
             work += ["it has several worker slots for the site, whose table would count more than once"]
@@ -279,7 +284,6 @@ def _check_relay(offer: Offer) -> list[str]:
     """Return why a relay cannot take part in a job."""
     problems = {
         f"it has {len(offer.indexes)} worker slots for the site, but a relay fills only one": len(offer.indexes) > 1,
-        f"a relay cannot take part in {offer.algorithm}": offer.algorithm in {"sum", "concat"},
         "a relay cannot take the slot of a worker that only evaluates": offer.evaluate_only,
         "a relay cannot train with differential privacy": offer.privacy is not None,
     }
@@ -494,7 +498,7 @@ class PolicyGuard:
             self._refuse(self._rule.check_methods(welcome.methods or ()) if welcome.evaluator is None else [])
             self._refuse([_TRAINS] if self._rule.evaluate_only and welcome.evaluator is None else [])
             if self._rule.statistics is not None:
-                self._refuse(self._rule.statistics.check(welcome.parameters, is_sum=bool(welcome.total) and not welcome.any_length))
+                self._refuse(self._rule.statistics.check(welcome.parameters, welcome.methods or ()))
                 if welcome.replicas >= 3 and welcome.masking is None:
                     self._refuse(["statistics of three or more sites need security.secureAggregation.mode: required"])
         self._run = welcome.run_id
@@ -542,6 +546,14 @@ class PolicyGuard:
             with file.open("a", encoding="utf-8") as log:
                 log.write(f"\n{line}")
         self.record("called", method=method, round=round_number, body=request)
+
+    def check_reductions(self, reductions: Iterable[str]) -> None:
+        """Raise `WorkerExitError` if a statistics job asks for anything but sums.
+
+        Together with their sum, a weighted mean of the same summaries would reveal more about each site than the totals do.
+        """
+        if self._rule is not None and self._rule.statistics is not None:
+            self._refuse([f"statistics may only be summed, not reduced with {name}" for name in sorted(set(reductions) - {"sum"})])
 
     def check_reply(self, method: str, size_bytes: int) -> None:
         """Raise `WorkerExitError` if a reply is larger than the method's limit."""

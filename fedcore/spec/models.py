@@ -627,8 +627,7 @@ class Aggregation(Model):
     algorithm: Annotated[str, AfterValidator(_algorithm)] = Field("fedavg", json_schema_extra={"enum": [*ALGORITHMS]})
     """``fedavg``: the mean of the updates, weighted by samples. ``fedavgm``, ``fedadam``, ``fedyogi`` and ``fedadagrad``: a server
     optimizer step from the global model towards the mean. ``trimmedmean``: the mean without the smallest and largest values, which is
-    robust to a few bad updates. ``sum``: the sum of the updates, for counts. ``concat``: the tensors concatenated along the first axis,
-    for trees. The result does not depend on the order of arrival.
+    robust to a few bad updates. The result does not depend on the order of arrival.
     """
     server_optimizer: Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"] | None = None
     """Optimizer that steps from the global model towards the result of ``algorithm``, which must be ``fedavg`` or ``trimmedmean``.
@@ -637,7 +636,7 @@ class Aggregation(Model):
     """Parameters of the algorithm. ``fedavgm`` has ``learningRate`` (default 1) and ``momentum`` (0.9). The adaptive ones have
     ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
     ``trimmedmean`` has ``trim``, the fraction dropped at each end (0.2), and ``group``, the number of updates that are averaged
-    first (2). ``concat`` has ``maxUpdateMiB``, the maximum size of an update (256).
+    first (2).
     """
     max_share: float | None = Field(None, gt=0, lt=1)
     """Maximum fraction of the total weight for one worker, based on the samples registered when a round opens. A worker above the limit
@@ -647,7 +646,7 @@ class Aggregation(Model):
     max_norm: float | None = Field(None, ge=0, allow_inf_nan=False)
     """Maximum L2 norm of an update's delta from the global model, over all trained tensors. A larger update is rejected with the reason
     ``norm``. By default, a value is rejected only if it is 2**100 times larger than both 1 and every value of its tensor in the global
-    model. Not available with ``sum`` and ``concat``.
+    model.
     """
     clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
     """Clip each delta to this L2 norm, so that a larger update still counts."""
@@ -660,16 +659,6 @@ class Aggregation(Model):
         if self.server_optimizer is None:
             return ALGORITHMS[self.algorithm]
         return SERVER_OPTIMIZERS[self.server_optimizer].after(RULES[self.algorithm])
-
-    @property
-    def any_length(self) -> bool:
-        """Whether the first axis of an update's tensors may differ in length from the global model's."""
-        return ALGORITHMS[self.algorithm].any_length
-
-    @property
-    def total(self) -> bool:
-        """Whether the updates are summed without weighting by samples."""
-        return not ALGORITHMS[self.algorithm].builds_on_base
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from fedcore.tensors.dtypes import DtypeKind, dtype_of
+from fedcore.tensors.dtypes import dtype_of
 from fedcore.tensors.errors import InvalidHeaderError, InvalidResultError, UpdateRefusedError
 from fedcore.tensors.safetensors_header import Layout
 from fedcore.tensors.validation import Checked, ReadAt, read_exactly
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable
 
     from fedcore.tensors.dtypes import Raw
 
@@ -113,9 +113,9 @@ class UpdateFile(StoredFile):
     samples: int
     index: int
 
-    def check_layout(self, base: Layout, *, any_length: bool = False) -> None:
+    def check_layout(self, base: Layout) -> None:
         """Raise `UpdateRefusedError` if the tensors do not match the global model; see `Layout.differs_from`."""
-        if problem := self.checked.layout.differs_from(base, any_length=any_length):
+        if problem := self.checked.layout.differs_from(base):
             raise UpdateRefusedError(f"update of {self.worker}: {problem}")
 
 
@@ -133,8 +133,6 @@ class VersionWriter:
         The tensors, which are written in the same order.
     write : callable
         See `Write`.
-    metadata : mapping, optional
-        Entries for ``__metadata__``, in addition to the roles.
 
     Raises
     ------
@@ -142,9 +140,9 @@ class VersionWriter:
         The header would be too long; nothing was written.
     """
 
-    def __init__(self, layout: Layout, write: Write, metadata: Mapping[str, str] | None = None) -> None:
+    def __init__(self, layout: Layout, write: Write) -> None:
         self._write = write
-        header = layout.encode(metadata)
+        header = layout.encode()
         try:
             self.layout = Layout.from_header(header)
         except InvalidHeaderError as error:
@@ -169,25 +167,18 @@ class VersionWriter:
         return Checked(self.layout, self._exponents)
 
 
-HALF_AS_SINGLE = {"F16": "F32", "BF16": "F32"}
-"""For `write_widened`: half precision becomes float32."""
+_HALF_PRECISION = frozenset({"F16", "BF16"})
 
 
-def has_dtype(layout: Layout, dtypes: Collection[str]) -> bool:
-    """Return whether a tensor has one of these dtypes."""
-    return any(tensor.dtype in dtypes for tensor in layout.tensors)
+def has_half_precision(layout: Layout) -> bool:
+    """Return whether a tensor is float16 or bfloat16."""
+    return any(tensor.dtype in _HALF_PRECISION for tensor in layout.tensors)
 
 
-def write_widened(source: StoredFile, wider: Mapping[str, str], write: Write) -> Checked:
-    """Copy a model losslessly, widening dtypes according to ``wider``, and return the result that validating the copy would give.
-
-    Raises
-    ------
-    InvalidResultError
-        An unsigned integer does not fit in int64.
-    """
+def write_widened(source: StoredFile, write: Write) -> Checked:
+    """Copy a model with its half-precision tensors as float32, and return the result that validating the copy would give."""
     layout = source.checked.layout
-    tensors = [replace(tensor, dtype=wider.get(tensor.dtype, tensor.dtype)) for tensor in layout.tensors]
+    tensors = [replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor for tensor in layout.tensors]
     writer = VersionWriter(layout.replaced(tensors), write)
     for index, (old, new) in enumerate(zip(layout.tensors, tensors, strict=True)):
         dtype, wide = dtype_of(old), dtype_of(new)
@@ -195,9 +186,7 @@ def write_widened(source: StoredFile, wider: Mapping[str, str], write: Write) ->
             raw = np.empty(min(_PIECE_VALUES, old.values - start), dtype.unsigned)
             raw = source.values(index, start * dtype.size, raw)
             if old.dtype != new.dtype:
-                if old.dtype == "U64" and raw.max() >= 2**63:
-                    raise InvalidResultError(f"tensor {old.name!r} has the value {raw.max()}, which does not fit in int64")
-                values = dtype.doubles(raw)[0] if dtype.kind is DtypeKind.FLOAT else raw.view(dtype.native)
+                values = dtype.doubles(raw)[0]
                 raw = np.empty(values.size, wide.unsigned)
                 wide.store(values, raw)
             writer.append(index, raw)

@@ -50,14 +50,19 @@ class Call(BaseModel):
     """Whether a relay must have the replies of all its devices."""
 
     @property
+    def reductions(self) -> set[Reduction]:
+        """The reductions that the reply's arrays have."""
+        return {tensor.reduce for tensor in self.reply.values()}
+
+    @property
     def is_additive(self) -> bool:
         """Whether the coordinator needs only sums of the replies."""
-        return all(tensor.reduce in ADDITIVE for tensor in self.reply.values())
+        return self.reductions <= ADDITIVE
 
     @property
     def any_length(self) -> bool:
         """Whether the first axis of a reply's arrays may have another length."""
-        return any(tensor.reduce == "concat" for tensor in self.reply.values())
+        return "concat" in self.reductions
 
 
 @dataclass(frozen=True, slots=True)

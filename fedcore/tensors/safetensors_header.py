@@ -154,9 +154,9 @@ class Layout:
         """Return the role of a tensor."""
         return (self.roles or {}).get(name, Role.TRAINED)
 
-    def is_summed(self, tensor: Tensor, *, total: bool) -> bool:
-        """Return whether a tensor is added up without weights: because of its role, or because all tensors are (``total``)."""
-        return total or self.role(tensor.name) is Role.SUM
+    def is_summed(self, tensor: Tensor) -> bool:
+        """Return whether a tensor is added up without weights, instead of averaged."""
+        return self.role(tensor.name) is Role.SUM
 
     @property
     def file_bytes(self) -> int:

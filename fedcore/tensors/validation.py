@@ -78,7 +78,7 @@ class UpdateValidator:
         Maximum L2 norm of the delta from the global model, over all trained tensors. By default, a value is rejected only if it is
         2**100 times larger than both 1 and every value of its tensor in the global model.
     any_length : bool
-        Accept any length of the first axis, which each tensor must have, and any values.
+        Accept any length of the first axis, and any values.
     any_values : bool
         Accept infinity and NaN everywhere.
     """
@@ -165,9 +165,7 @@ class UpdateValidator:
         if self._size_bytes not in {None, layout.file_bytes}:
             self._rejected = self._wrong_length(self._size_bytes or 0, layout)
             return
-        difference = _scalar(layout) if self._any_length else None
-        if difference is None and self._base is not None:
-            difference = layout.differs_from(self._base.layout, any_length=self._any_length)
+        difference = None if self._base is None else layout.differs_from(self._base.layout, any_length=self._any_length)
         if difference is None:
             try:
                 self._dtypes = [dtype_of(tensor) for tensor in layout.tensors]
@@ -281,16 +279,6 @@ class UpdateValidator:
         return Rejected(Rejection.LENGTH, f"the file has {size_bytes} bytes, expected {layout.file_bytes} by its header")
 
 
-def _scalar(layout: Layout) -> str | None:
-    """Return why a file with a scalar cannot be concatenated, or None."""
-    scalar = next((tensor for tensor in layout.tensors if not tensor.shape), None)
-    return (
-        None
-        if scalar is None
-        else f"tensor {scalar.name[:100]!r} is a scalar, which has no axis to concatenate along; give it the shape [1]"
-    )
-
-
 def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
     """Fill ``buffer`` with the bytes of a file, beginning at ``offset``.
 
@@ -307,16 +295,9 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
         buffer = buffer[count:]
 
 
-def check_file(
-    read_at: ReadAt,
-    size_bytes: int,
-    base: BaseVersion | None = None,
-    *,
-    any_length: bool = False,
-    any_values: bool = False,
-) -> Checked | Rejected:
+def check_file(read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False) -> Checked | Rejected:
     """Check a complete file, such as a version after a restart or the initial weights; see `UpdateValidator`."""
-    check = UpdateValidator(base, size_bytes=size_bytes, any_length=any_length, any_values=any_values)
+    check = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)
     buffer = memoryview(bytearray(PIECE_BYTES))
     for offset in range(0, size_bytes, PIECE_BYTES):
         piece = buffer[: min(PIECE_BYTES, size_bytes - offset)]

@@ -57,13 +57,9 @@ def check_job(welcome: Welcome, options: WorkerOptions, *, relay: bool) -> None:
             simulated and protected
         ),
         "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.grid is None),
-        "the job has secure aggregation, which cannot be used with concat": welcome.masking is not None and welcome.any_length,
-        "this worker clips its updates, which cannot be done in a job with sum or concat": clips and (welcome.total or welcome.any_length),
         "this worker clips its updates, which cannot be done in a job with a strategy": clips and welcome.methods,
         "differential privacy covers only the method train": welcome.privacy and set(welcome.methods or ()) - {"train"},
-        "a relay cannot take part in a job with sum, concat, simulated clients or differential privacy": (
-            relay and (welcome.total or simulated or welcome.privacy)
-        ),
+        "a relay cannot take part in a job with simulated clients or differential privacy": (relay and (simulated or welcome.privacy)),
         "the job wants this worker only to evaluate, and also sets terms for its training": (
             welcome.evaluator is not None and (simulated or welcome.masking or welcome.privacy or welcome.baselines)
         ),

@@ -10,7 +10,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
@@ -24,13 +23,12 @@ from fedcore.strategy.step import take_step
 from fedcore.tasks.errors import describe_error
 from fedcore.tasks.task import temporary_state_dir
 from fedcore.tensors.errors import InvalidResultError, WeightsFormatError
-from fedcore.tensors.model_file import StoredFile, memory_reader, write_widened
+from fedcore.tensors.model_file import memory_reader
 from fedcore.tensors.request import RequestFile
 from fedcore.tensors.validation import Rejected, check_file
 from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
-    from fedcore.aggregation.algorithms import Algorithm
     from fedcore.spec import Spec
 
 
@@ -51,20 +49,19 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
     job["planned_epochs"] = spec.planned_epochs
     order = None if spec.strategy is None else asdict(spec.step_order)
     command = [sys.executable, "-P", "-c", "from fedcore.worker.trial import _main; _main()"]
-    given = json.dumps([options, job, spec.task.initial_weights, spec.aggregation.algorithm, spec.client_privacy is not None, order])
+    given = json.dumps([options, job, spec.task.initial_weights, spec.client_privacy is not None, order])
     return subprocess.run(command, input=given, text=True, check=False).returncode == 0
 
 
 def _main() -> None:
-    options, job, initial_weights, name, client_level, order = json.load(sys.stdin)
-    algorithm = ALGORITHMS[name]
-    welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, any_length=algorithm.any_length, **job)
+    options, job, initial_weights, client_level, order = json.load(sys.stdin)
+    welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, **job)
     own = WorkerOptions.model_validate({**options, "state_dir": temporary_state_dir()})
     try:
         if order is not None:
             _try_strategy(own, welcome.model_copy(update={"methods": order["methods"]}), initial_weights, StepOrder(**order))
             return
-        file = _try(own, welcome, initial_weights, algorithm)
+        file = _try(own, welcome, initial_weights)
         if client_level and initial_weights is None:  # the tensors of a start file get their roles from the coordinator
             check_tensors(file.layout)
     except WorkerExitError as error:
@@ -74,13 +71,13 @@ def _main() -> None:
         sys.exit(f"error: {error}")
 
 
-def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, algorithm: Algorithm) -> WeightsFile:
+def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None) -> WeightsFile:
     runner = TaskRunner(import_entrypoint(options), welcome, options, temporary_state_dir())
     if initial_weights is None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
     else:
         file = WeightsFile(bytearray(Path(initial_weights).read_bytes()))
-    file = _first_version(file.body, algorithm)
+    _check_initial(file)
     _train_one_batch(runner, welcome, file)
     return file
 
@@ -120,12 +117,8 @@ def _train_one_batch(runner: TaskRunner, welcome: Welcome, file: WeightsFile, re
     print(f"worker 0: {samples} samples; {did} in {time.monotonic() - began:.2f} s{loss}")
 
 
-def _first_version(weights: memoryview, algorithm: Algorithm) -> WeightsFile:
-    """Return the initial weights as the coordinator would store them."""
-    read_at = memory_reader(weights)
-    checked = check_file(read_at, len(weights), any_length=algorithm.any_length)
+def _check_initial(file: WeightsFile) -> None:
+    """Exit if the coordinator would reject these initial weights."""
+    checked = check_file(memory_reader(file.body), len(file.body))
     if isinstance(checked, Rejected):
         sys.exit(f"error: the initial weights cannot be used: {checked.detail}")
-    version = bytearray()
-    write_widened(StoredFile(checked, read_at), algorithm.widened, version.extend)
-    return WeightsFile(version)

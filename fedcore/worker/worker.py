@@ -299,6 +299,7 @@ class WorkerLoop:
             )
         if request is not None and not request.call.is_additive and (welcome.masking or welcome.client_sums):
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, "the coordinator asks for single replies in a job that has only sums"))
+        self._policy.check_reductions(["mean"] if request is None else request.call.reductions)
         self._policy.check_call(method, order.round, model.body, None if request is None else request.reply_layout.data_bytes)
         return request
 

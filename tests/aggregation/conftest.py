@@ -60,9 +60,9 @@ def base(tensors, **options):
     return base_of(pack(tensors, **options))
 
 
-def update(tensors, samples=1, worker="w", index=0, *, any_length=False, **options):
+def update(tensors, samples=1, worker="w", index=0, **options):
     data = pack(tensors, **options)
-    return UpdateFile(checked(data, any_length=any_length), read_at(data), worker, samples, index)
+    return UpdateFile(checked(data), read_at(data), worker, samples, index)
 
 
 def average(version, updates):

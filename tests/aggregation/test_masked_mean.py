@@ -27,18 +27,18 @@ SCALED = FixedPointEncoding(exact_bytes=0)
 DTYPES = ["f2", "f4", "f8", "i1", "i2", "i4", "i8", "u1", "u4", "u8", "?"]
 
 
-def seal(files, encoding, base, tensors, samples=1, *, total=False, **options):
+def seal(files, encoding, base, tensors, samples=1, **options):
     layout = files.base(base, **options).layout
     new, old = (ModelBytes(layout, memoryview(files.pack(one, **options))) for one in (tensors, base))
-    return SecureCodec(encoding, total=total).encode(Update(new, old, samples))
+    return SecureCodec(encoding).encode(Update(new, old, samples))
 
 
-def secure(files, base, updates, encoding=FixedPointEncoding(), *, algorithm="fedavg", groups=1, dropouts=0, spoil=bytes, **options):  # noqa: B008
+def secure(files, base, updates, encoding=FixedPointEncoding(), *, groups=1, dropouts=0, spoil=bytes, **options):  # noqa: B008
     """Return the aggregate of (tensors, samples) pairs, and its accumulator. The last ``dropouts`` only take part in the agreement."""
-    total, stored = algorithm == "sum", files.base(base, **options)
+    stored = files.base(base, **options)
     members = make_groups([range(first, len(updates), groups) for first in range(groups)], [*map(str, range(len(updates)))], 0, 1)
-    sealed = [seal(files, encoding, base, *update, total=total, **options) for update in updates]
-    first, mean = (MaskedMean(stored, encoding, members, Workspace(2), total=total) for _ in range(2))
+    sealed = [seal(files, encoding, base, *update, **options) for update in updates]
+    first, mean = (MaskedMean(stored, encoding, members, Workspace(2)) for _ in range(2))
     agreed = [[max(each) for each in zip(*(sealed[index].exponents for index in group.organisations), strict=True)] for group in members]
     keys = {index: bytes([index]) * 32 for index in range(len(updates) - dropouts)}
     for index, key in keys.items():
@@ -49,13 +49,13 @@ def secure(files, base, updates, encoding=FixedPointEncoding(), *, algorithm="fe
     for group in members:
         mean.unmask(group.number, Masks([], [keys[index] for index in group.organisations if index in keys]), agreed[group.number])
     out = bytearray()
-    ALGORITHMS[algorithm].begin(stored, {}, None, Workspace(begin_mean=lambda *_, **__: mean)).finish(out.extend)
+    ALGORITHMS["fedavg"].begin(stored, {}, None, Workspace(begin_mean=lambda *_, **__: mean)).finish(out.extend)
     return bytes(out), mean
 
 
-def plain(files, base, updates, algorithm="fedavg", **options):
+def plain(files, base, updates, **options):
     stored, out = files.base(base, **options), bytearray()
-    aggregation = ALGORITHMS[algorithm].begin(stored, {})
+    aggregation = ALGORITHMS["fedavg"].begin(stored, {})
     for index, (tensors, samples) in enumerate(updates):
         data = files.pack(tensors, **options)
         aggregation.add(UpdateFile(files.checked(data, any_values=True), files.read_at(data), f"worker-{index}", samples, index))
@@ -95,9 +95,10 @@ def test_a_sum_has_the_bytes_of_the_plain_sum(files):
         ({"counts": generator.integers(0, 2**61, 70_000), "hessian": generator.normal(size=(9, 9)) * 10.0 ** np.arange(-40, 50, 10)}, n)
         for n in (5, 1, 700)
     ]
-    base = updates[0][0]
-    assert secure(files, base, updates, algorithm="sum")[0] == plain(files, base, updates, "sum")
-    scaled, expected = (load(one) for one in (secure(files, base, updates, SCALED, algorithm="sum")[0], plain(files, base, updates, "sum")))
+    base = {name: np.zeros_like(tensor) for name, tensor in updates[0][0].items()}
+    summed = {"metadata": {"fedcore.roles": '{"counts":"sum","hessian":"sum"}'}}
+    assert secure(files, base, updates, **summed)[0] == plain(files, base, updates, **summed)
+    scaled, expected = (load(one) for one in (secure(files, base, updates, SCALED, **summed)[0], plain(files, base, updates, **summed)))
     np.testing.assert_array_equal(scaled["counts"], expected["counts"])
     np.testing.assert_allclose(scaled["hessian"], expected["hessian"], atol=1e-8 * np.abs(expected["hessian"]).max())
 

@@ -246,3 +246,20 @@ def test_value_far_beyond_its_base_is_refused(files, value, role, max_norm, take
     check.feed(files.pack({"w": np.full(100, value, np.float32), "v": np.ones(1)}))
     result = check.finish()
     assert isinstance(result, Checked) if taken else reason(result) is Rejection.OUT_OF_RANGE
+
+
+@pytest.mark.parametrize(
+    ("tensor", "problem"),
+    [
+        pytest.param(np.full((9, 2), np.nan, np.float32), None, id="longer, with NaN"),
+        pytest.param(np.zeros((0, 2), np.float32), None, id="empty"),
+        pytest.param(np.zeros((9, 2)), "'x' is F64 [9, 2], expected F32 [1, 2]", id="dtype"),
+        pytest.param(np.zeros(9, np.float32), "'x' is F32 [9], expected F32 [1, 2]", id="fewer axes"),
+        pytest.param(np.float32(1), "'x' is F32 [], expected F32 [1, 2]", id="scalar"),
+    ],
+)
+def test_a_reply_to_concatenate_may_differ_only_in_length(files, tensor, problem):
+    validator = UpdateValidator(files.base({"x": np.zeros((1, 2), np.float32)}), any_length=True)
+    validator.feed(files.pack({"x": tensor}))
+    result = validator.finish()
+    assert isinstance(result, Checked) if problem is None else problem in result.detail

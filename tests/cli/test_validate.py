@@ -151,20 +151,10 @@ def test_a_trial_tells_error_and_line_of_a_task_that_fails(folder, capfd):
     assert "error: training failed: KeyError at my_validated_task.py:13 in train: 'v'" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("algorithm", "first", "returned", "problem"),
-    [
-        pytest.param("sum", "np.zeros(3, bool)", "np.full(3, 4)", None, id="counts"),
-        pytest.param("concat", "np.zeros(0, np.uint8)", "np.zeros(9, np.uint8)", None, id="trees"),
-        pytest.param("concat", "np.array(4)", "np.array(4)", "tensor 'w' is a scalar, which has no axis to concatenate along", id="scalar"),
-        pytest.param("fedavg", "np.zeros(0)", "np.zeros(9)", 'returned tensor "w" as float64 [9], but was given float64 [0]', id="mean"),
-    ],
-)
-def test_a_trial_follows_the_algorithm(folder, capfd, algorithm, first, returned, problem):
-    task = TASK.replace("np.zeros(3, np.float32)", first).replace('weights["w"] + 1', returned)
-    Path("my_validated_task.py").write_text(task)
-    assert check(JOB, trial=True, overrides=[("spec.aggregation.algorithm", algorithm)]) == (2 if problem else 0)
-    assert (problem or "") in capfd.readouterr().err
+def test_a_trial_refuses_an_update_of_another_shape(folder, capfd):
+    Path("my_validated_task.py").write_text(TASK.replace('weights["w"] + 1', "np.zeros(9, np.float32)"))
+    assert check(JOB, trial=True) == 2
+    assert 'returned tensor "w" as float32 [9], but was given float32 [3]' in capfd.readouterr().err
 
 
 def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):

@@ -122,16 +122,6 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param(
             {"workers.data": [{"indexes": "0", "volume": {"hostPath": {"path": "/"}}, "mountPath": "/d"}]}, "hostPath", id="host path"
         ),
-        pytest.param(
-            {"aggregation": {"algorithm": "sum", "maxNorm": 1}},
-            "cannot be used with aggregation.algorithm sum",
-            id="a norm without a base",
-        ),
-        pytest.param(
-            {"aggregation": {"algorithm": "sum", "clipNorm": 1}},
-            "cannot be used with aggregation.algorithm sum",
-            id="clipping without a base",
-        ),
         pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
         pytest.param({"transport.exactBytes": 0}, "need secure aggregation", id="exact bytes without masks"),
         pytest.param({"workload.epochs": 0.05}, "epochs must be between", id="epochs below the default minimum"),

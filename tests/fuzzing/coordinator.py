@@ -54,8 +54,6 @@ _RATES = {
 _WELCOME_EXTRAS = {
     "clip_norm": 1e-6,
     "client_sums": {"clients": "0"},
-    "total": True,
-    "any_length": True,
     "compression": "int8",
     "steps": True,
     "transforms": {"aggregation.clipNorm": 1e-6},

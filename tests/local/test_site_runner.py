@@ -135,7 +135,6 @@ def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took
     [
         ({}, ""),
         ({"indexes": (0, 1)}, "it has 2 worker slots for the site, but a relay fills only one"),
-        ({"algorithm": "sum"}, "a relay cannot take part in sum"),
     ],
 )
 def test_a_job_that_a_relay_cannot_serve_is_refused(change, why):

@@ -83,8 +83,7 @@ def check(scenario):
     if not (revoked and job.private and "personal" in job.parameters["traits"]):
         check_metrics(scenario, job, record, closed, expected)
     if not job.simulated:  # there the summary lists processes
-        rounds = [len(closed)] if job.algorithm in {"sum", "concat"} else closed
-        absent = set(range(job.clients)).difference(*(expected.rounds[n].counted | timing.late[n] for n in rounds))
+        absent = set(range(job.clients)).difference(*(expected.rounds[n].counted | timing.late[n] for n in closed))
         assert record.summary["workers_left_out"] == [f"worker-{index}" for index in sorted(absent)], "workers_left_out in the summary"
     unknown = find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
     clients = {index: client for index, client in expected.clients.items() if index not in {*scenario.relays, *unknown}}

@@ -51,7 +51,7 @@ OPTIONS = {
     "evaluation.patience": [1, 2],
     "evaluation.minDelta": [3.0],
     "evaluation.baselines": [True],
-    "aggregation.algorithm": ["fedavg", *OPTIMIZERS, "trimmedmean", "sum", "concat"],
+    "aggregation.algorithm": ["fedavg", *OPTIMIZERS, "trimmedmean"],
     "aggregation.serverOptimizer": [*OPTIMIZERS],
     "aggregation.parameters": [True],
     "aggregation.maxShare": [0.3, 0.45],
@@ -199,8 +199,6 @@ def expand(options):
     parameters = {name: _PARAMETERS[name] for name in optimizer} if tuned else {}
     if algorithm == "trimmedmean":  # the defaults need nine updates
         parameters |= {"trim": "0.34"} if trainers > 4 and not tuned else {"trim": "0.34", "group": "1"}
-    if algorithm == "concat" and tuned:
-        parameters["maxUpdateMiB"] = "1"
     return spec | {"aggregation.parameters": parameters}
 
 
@@ -265,16 +263,12 @@ def draw(seed):
         traits -= {"miscounts"}
     if job.simulated and "diverges-once" in traits:  # a simulated client has no second try
         traits ^= {"diverges-once"}
-    if job.algorithm == "concat":  # it accepts NaN
-        traits -= {"diverges", "diverges-once"}
     parameters = {"traits": " ".join(sorted(traits)), "odd": f"{generator.randrange(job.clients)} of {job.clients}"}
-    if job.algorithm == "concat":
-        parameters["rows"] = "vary"
     if job.client_private:
         parameters["untrained"] = "constant"
     if job.private or "workers.sites" in spec:
         parameters["secret"] = "seeds"
-    allows_relays = job.clients > 2 and not (job.simulated or job.private or job.algorithm in {"sum", "concat"})
+    allows_relays = job.clients > 2 and not (job.simulated or job.private)
     allows_relays &= job.strategy in {"", "FedAvg"}
     relays = {generator.randrange(job.clients): 2} if allows_relays and generator.random() < 0.2 else {}
     faults = Faults()

@@ -328,7 +328,7 @@ class Client:
         """Train, clip and encode. Return the update as the coordinator sees it, or None if it is rejected."""
         job = self.job
         update = self.train(base, round_number, epochs, derive_seed("train", job.seed, self.index, round_number))
-        if job.algorithm != "concat" and not all(np.isfinite(tensor).all() for tensor in update.weights.values()):
+        if not all(np.isfinite(tensor).all() for tensor in update.weights.values()):
             return None
         weights = clip(update.weights, base, trained, job.clip_norm)
         update.weights, update.residual = transmit(weights, base, trained, job.upload, self.residual)
@@ -387,7 +387,7 @@ def weight_cap(samples, max_share):
 
 def is_out_of_proportion(job, client, everyone):
     """Return whether a worker is refused for claiming more than 1,000 times the samples of all others. An explicit limit allows that."""
-    is_weighted = job.algorithm not in {"sum", "concat", "trimmedmean"} and not job.client_private
+    is_weighted = job.algorithm != "trimmedmean" and not job.client_private
     others = sum(one.samples for one in everyone) - client.samples
     is_unlimited = job.max_share is None and job.max_client_samples == math.inf
     return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
@@ -404,15 +404,14 @@ def scaled_tensors(job, model, start_file):
 
 def scaled_mean(job, base, name, cohorts, counted):
     """Round the weighted deltas to a step that fits the largest one in their cohort, which is a list of updates, and add them up."""
-    total, is_sum = 0.0, job.algorithm == "sum"
-    origin, divisor = (0.0, 1) if is_sum else (base, sum(update.samples for update in counted))
+    total, divisor = 0.0, sum(update.samples for update in counted)
     for cohort in cohorts:
-        deltas = {one.client: (wide(one.weights[name]) - origin, 1 if is_sum else one.samples) for one in cohort}
+        deltas = {one.client: (wide(one.weights[name]) - base, one.samples) for one in cohort}
         bits = [math.frexp(np.abs(delta).max())[1] + math.ceil(math.log2(weight)) for delta, weight in deltas.values() if delta.any()]
         step = 2.0 ** (4 * math.ceil(max(bits, default=0) / 4) + 7 - int(job.upload.removeprefix("fixed")))
         terms = [np.rint(deltas[one.client][0] / step * deltas[one.client][1]).astype(np.int64) for one in counted if one.client in deltas]
         total = total + sum(terms) / divisor * step
-    return rounded(origin + total, base)
+    return rounded(base + total, base)
 
 
 def trimmed_mean(job, round_number, tensors):
@@ -427,13 +426,9 @@ def trimmed_mean(job, round_number, tensors):
 def aggregate(job, round_number, base, name, updates, weights):
     """Combine one tensor of all updates, which are sorted by client."""
     tensors = [update.weights[name] for update in updates]
-    if job.algorithm == "concat":
-        return np.concatenate(tensors)
     if job.strategy == "Maximum":
         return np.max(tensors, axis=0)
-    if job.algorithm == "sum":
-        result = sum(tensors)
-    elif job.algorithm == "trimmedmean":
+    if job.algorithm == "trimmedmean":
         result = trimmed_mean(job, round_number, {update.client: update.weights[name] for update in updates})
     else:
         result = weighted_mean(tensors, weights)
@@ -493,10 +488,8 @@ def initial_model(job, task, start_file):
     model = task.initial_weights(derive_seed("init", job.seed))
     if start_file is not None:
         model = {name: start_file[name] for name in model}
-        if job.algorithm != "concat":  # small steps would be lost in half precision
-            model |= {name: tensor.astype(np.float32) for name, tensor in model.items() if tensor.dtype == np.float16}
-    if job.algorithm == "sum":
-        model = {name: tensor.astype(np.float64 if tensor.dtype.kind == "f" else np.int64) for name, tensor in model.items()}
+        # Small steps would be lost in half precision.
+        model |= {name: tensor.astype(np.float32) for name, tensor in model.items() if tensor.dtype == np.float16}
     return model, [name for name in model if model[name].dtype.kind == "f" and name not in task.roles()]
 
 
@@ -538,7 +531,7 @@ def run(job, create_task, timing, start_file, relays, secrets):
         valid = {index: update for index, update in results.items() if update is not None}
         updates = [update for index, update in valid.items() if index in on_time]
         counted = [update.client for update in updates]
-        if (number > 1 or job.algorithm not in {"sum", "concat"}) and job.evaluate_every and (number - 1) % job.evaluate_every == 0:
+        if job.evaluate_every and (number - 1) % job.evaluate_every == 0:
             evaluate(number - 1, [] if job.private and number == 1 else public & timing.answered[number] if is_secret else counted)
         for update in updates:
             clients[update.client].commit(update)

@@ -120,8 +120,6 @@ class AwkwardTask:
             elif name != "frozen":
                 step = np.sin(shift + position + generator.random(tensor.shape) + 0.1 * tensor.astype(np.float64))
                 weights[name] = (tensor + rate * step / (20 if name == "embedding" else 1)).astype(tensor.dtype)
-        if self.context.parameters.get("rows"):  # for concat
-            weights = {name: tensor[: 1 + self.index % 3] for name, tensor in weights.items()}
         repeated = process.get() is None or process.get().train(self.index, work)
         if self._misbehaves("diverges", work) or (self._misbehaves("diverges-once", work) and not repeated):
             weights["layer2"][0] = math.nan

@@ -73,19 +73,6 @@ def test_the_events_own_end_wins_over_the_supervisors(two_rounds):
     assert summarize(two_rounds, run_dir=Path("/runs/a"), end=end)["reason"] == "Completed"
 
 
-def test_a_sum_leaves_out_who_was_not_in_the_last_round():
-    events = [make_event("run_started", job="j", run_id="r", rounds=2, workers=2, required=1, aggregation="sum")]
-    for number, workers in ((1, ["worker-0", "worker-1"]), (2, ["worker-1"])):
-        events += [
-            make_event("round_opened", round=number, required=1, participants=2),
-            *(make_event("update", round=number, worker=worker, result="accepted") for worker in workers),
-            make_event("round_closed", round=number, outcome="quorum", accepted=len(workers), required=1),
-        ]
-    summary = summarize(events, run_dir=Path("/runs/a"))
-    assert summary["workers_left_out"] == ["worker-0"]
-    assert describe_caveats(summary) == ["worker-0 missed the last round: its data is not in this model"]
-
-
 @pytest.mark.parametrize(
     ("counts_in", "outcome", "resume", "left_out"),
     [

@@ -173,18 +173,25 @@ def test_a_worker_checks_the_question_of_a_statistics_job_itself(guard):
     strict = guard("statistics: {columns: [age], person: id}", "reveal: {minCount: 20}")
     options = strict.options(WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", columns=("name",), min_count=1))
     assert (options.columns, options.person, options.min_count) == (("age",), "id", 20)
-    allowed = welcome(columns="age: number").model_copy(update={"total": True})
+    allowed = welcome(columns="age: number").model_copy(update={"methods": ["sums"]})
     strict.check_job(allowed)
     assert "column name may not be" in refused(strict.check_job, allowed.model_copy(update={"parameters": {"columns": "name: [Ann]"}}))
-    assert "algorithm: sum" in refused(strict.check_job, welcome(columns="age: number"))
+    assert "statistics need a strategy" in refused(strict.check_job, welcome(columns="age: number"))
     assert "three or more sites need" in refused(strict.check_job, allowed.model_copy(update={"replicas": 3}))
+
+
+def test_statistics_may_only_be_summed(guard):
+    strict = guard("statistics: {columns: [age], person: id}")
+    strict.check_reductions({"sum"})
+    assert "may only be summed, not reduced with mean" in refused(strict.check_reductions, {"sum", "mean"})
+    guard().check_reductions({"mean"})
 
 
 def test_a_table_does_not_count_twice(guard, tmp_path):
     guard("statistics: {columns: [age], person: id}")
     (rule,) = read_policy(tmp_path / "policy.yaml").jobs
-    terms = {"entrypoint": rule.entrypoint, "parameters": {"columns": "age: number"}, "rounds": 2, "epochs": 1, "algorithm": "sum"}
-    offer = Offer(uid="0", name="study-1", coordinator_key="", indexes=(0,), **terms)
+    terms = {"entrypoint": rule.entrypoint, "parameters": {"columns": "age: number"}, "rounds": 2, "epochs": 1, "algorithm": "strategy"}
+    offer = Offer(uid="0", name="study-1", coordinator_key="", indexes=(0,), methods=("sums",), **terms)
     assert rule.check(offer, "") == []
     assert "would count more than once" in rule.check(offer.model_copy(update={"indexes": (0, 1)}), "")[0]
 

@@ -33,7 +33,7 @@ def test_options_that_work_together(parts):
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        *(({"aggregation": {"algorithm": name, "maxShare": 0.5}}, "weighted by samples") for name in ("sum", "concat", "trimmedmean")),
+        ({"aggregation": {"algorithm": "trimmedmean", "maxShare": 0.5}}, "weighted by samples"),
         ({**SIMULATED, "aggregation": TRIMMED}, "it needs a worker for each client"),
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),

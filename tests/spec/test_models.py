@@ -258,11 +258,11 @@ def test_what_is_no_entrypoint(entrypoint):
             id="a worker without clients",
         ),
         pytest.param(
-            {"simulation.clients": 20, "aggregation.algorithm": "concat"},
+            {"simulation.clients": 20, "aggregation.algorithm": "trimmedmean"},
             "spec",
             "aggregation.algorithm",
-            "aggregation.algorithm concat cannot be used with simulation: it needs a worker for each client, but a worker trains many"
-            " clients and sends only their sum; remove one of the two",
+            "aggregation.algorithm trimmedmean cannot be used with simulation: it needs a worker for each client, but a worker trains"
+            " many clients and sends only their sum; remove one of the two",
             id="more than a sum",
         ),
         pytest.param(
@@ -285,14 +285,6 @@ def test_what_is_no_entrypoint(entrypoint):
             "parameters",
             None,
             id="a parameter that the algorithm does not have",
-        ),
-        pytest.param(
-            {"aggregation": {"algorithm": "concat", "maxNorm": 1}},
-            "spec",
-            "aggregation.maxNorm",
-            "aggregation.maxNorm cannot be used with aggregation.algorithm concat: it needs updates that start from the global model, but"
-            " concat starts each round from nothing; remove one of the two",
-            id="a norm without a base",
         ),
         pytest.param(
             {"aggregation": {"clipNorm": 2, "maxNorm": 1}},
@@ -479,7 +471,7 @@ def test_three_sites_have_masks_unless_the_job_says_off():
         ("0", {"security.secureAggregation.mode": "required"}, "secure aggregation needs 3 organizations, and the job has 2"),
         ("012", {"workers.replicas": 40}, "the group of workers 1, 3, ... has 2"),
         ("012", {"quorum.percent": 75}, "needs 7 of 8 workers"),
-        ("012", {"aggregation.algorithm": "concat"}, "cannot be used with secure aggregation"),
+        ("012", {"aggregation.algorithm": "trimmedmean"}, "cannot be used with secure aggregation"),
         ("012", {"quorum.workersPerRound": 4}, "a round may sample only 1"),
         ("012", {"quorum.workersPerRound": 7}, "use at most 4"),
         ("012", {"quorum.lateRounds": 1}, "cannot be used with secure aggregation"),

@@ -93,8 +93,9 @@ def test_reductions_of_single_replies(tmp_path):
     assert {client for client, _ in record.trainings} == {1, 3}
 
 
-def test_concat_takes_any_length(tmp_path):
-    record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "concat"}})
+@pytest.mark.parametrize("faults", [Faults(), Faults(coordinator_crashes={6})], ids=["calm", "coordinator killed"])
+def test_concat_takes_any_length(faults, tmp_path):
+    record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "concat"}}, faults)
     np.testing.assert_array_equal(record.model["concat"], study.pooled(range(4))[1])
 
 

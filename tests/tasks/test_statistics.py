@@ -3,6 +3,7 @@
 Where an attack recovers a value, it also runs with the protection off or the warning overridden, and must then succeed.
 """
 
+import json
 from datetime import date, timedelta
 
 import numpy as np
@@ -14,12 +15,14 @@ from typer.testing import CliRunner
 
 from fedcore.cli.site import app
 from fedcore.cli.stats import describe
+from fedcore.models.statistics import PooledStatistics
+from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, InvalidParameterError, Schema, Work, read_table
 from fedcore.tasks.errors import TaskSetupError, describe_error
 from fedcore.tasks.statistics import Statistics, task
 from fedcore.tasks.statistics.question import read_question
 from fedcore.tasks.statistics.summary import summarize
-from fedcore.tasks.statistics.sums import from_sums
+from fedcore.tasks.statistics.sums import from_sums, zero_sums
 from fedcore.tasks.task import StatisticsPolicy
 
 WEIGHTS = np.random.default_rng(0).normal(75, 12, 560).round(1).tolist()
@@ -34,12 +37,9 @@ def leave(_line):
 
 
 def run(*sites, rounds=2):
-    """Do what a job with ``sum`` does, and return the totals."""
-    totals = sites[0].initial_weights(0)
-    for number in range(1, rounds + 1):
-        updates = [site.train(totals, Work(1, 0, number)).weights for site in sites]
-        totals = {name: sum(update[name] for update in updates) for name in totals}
-    return totals
+    """Run the strategy of a statistics job, and return the totals."""
+    columns = json.dumps(sites[0]._question)
+    return run_in_process(PooledStatistics, sites, rounds=rounds, task_parameters={"columns": columns}).weights
 
 
 def pooled(tables, question, min_count=10, rounds=2):
@@ -319,10 +319,10 @@ def test_a_search_with_chosen_edges_does_not_find_an_extreme_value(sign):
         site = Statistics(question, summarize(pl.DataFrame({"x": values}), None, min_count, question))
         center, scale = sign * 75.0, 20.0
         for _ in range(4):  # zoom in on the outermost bin, with invented totals
-            forged = site.initial_weights(0)
+            forged = zero_sums(question)
             forged["totals"][0] = forged["counts/x"][0] = 1
             forged["moments/x"][:] = center, 0, center, scale**2
-            means = [group.mean for group in from_sums(site.train(forged, Work(1, 0, 2)).weights).columns["x"].groups]
+            means = [group.mean for group in from_sums(site.sums(forged, Work(1, 0, 2))).columns["x"].groups]
             center, scale = sign * max(sign * mean for mean in means), scale / 10
         return sign * center
 

@@ -13,10 +13,3 @@ def test_the_least_limit_holds(server, start, job, own):
     assert start(server.url, clip_norm=own).end().exit_code == 0
     ((_, _, body, _),) = server.params_of("PUT")
     assert np.linalg.norm(load(body)["w"]) == pytest.approx(0.5, rel=1e-4)
-
-
-@pytest.mark.parametrize("flag", ["total", "any_length"])
-def test_a_worker_that_cannot_clip_as_it_has_to_sends_nothing(server, start, flag):
-    server.transport = {flag: True}
-    ended = start(server.url, clip_norm=1).end()
-    assert (ended.exit_code, "clips its updates" in ended.message) == (2, True)

@@ -92,7 +92,7 @@ def test_two_updates_never_get_the_same_masks(secure, start):
 
 
 def test_simulated_clients_do_not_bypass_secure_aggregation(secure, start):
-    secure.transport["client_sums"] = {"total": False}
+    secure.transport["client_sums"] = {"clients": "0"}
     secure.add_tasks(secure.train(1, clients="0"))
     secure.stop_worker()
     assert start(secure.url, secure_aggregation=True).end().exit_code == 2

@@ -93,9 +93,9 @@ class Curator:
         """Allow one noisy mean. ``divisor`` must not depend on who was sampled or has answered."""
         self._round = round_number, divisor
 
-    def begin_mean(self, base: BaseVersion, workspace: Workspace, *, total: bool = False) -> NoisyMean:
+    def begin_mean(self, base: BaseVersion, workspace: Workspace) -> NoisyMean:
         """Return the accumulator of a round; see `Workspace`."""
-        del workspace, total
+        del workspace
         return NoisyMean(base, self)
 
     def charge(self) -> tuple[float, int]:

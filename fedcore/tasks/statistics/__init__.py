@@ -7,6 +7,8 @@
 `sums`       a summary as arrays of a fixed shape, which secure aggregation adds up
 ============ ===================================================================================================
 
+The job's strategy is `fedcore.models.statistics.PooledStatistics`.
+
 The summary is computed once, before the site sends anything, and the table is not read again. So whatever a coordinator sends or
 repeats, it learns nothing beyond that summary.
 """
@@ -17,12 +19,12 @@ from typing import TYPE_CHECKING
 
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.methods import client_method
 from fedcore.tasks.statistics.question import read_question
 from fedcore.tasks.statistics.releases import Release, ReleaseLog
 from fedcore.tasks.statistics.summary import summarize
-from fedcore.tasks.statistics.sums import to_sums, zero_sums
+from fedcore.tasks.statistics.sums import to_sums
 from fedcore.tasks.tables import read_table
-from fedcore.tasks.task import Task, Trained
 
 if TYPE_CHECKING:
     from fedcore.tasks.statistics.question import Question
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 __all__ = ["Statistics", "task"]
 
 
-class Statistics(Task):
+class Statistics:
     """The statistics task of one site, which holds only the summary that the site has released."""
 
     def __init__(self, question: Question, summary: Summary) -> None:
@@ -43,15 +45,11 @@ class Statistics(Task):
         """Return the number of people, or 1 if there are too few to reveal it."""
         return max(1, self._summary.people)
 
-    def initial_weights(self, seed: int) -> Weights:
-        """Return zeros with the shapes and dtypes of `fedcore.tasks.statistics.sums.to_sums`."""
-        del seed
-        return zero_sums(self._question)
-
-    def train(self, weights: Weights, work: Work) -> Trained:
+    @client_method
+    def sums(self, weights: Weights, work: Work) -> Weights:
         """Return the site's sums. ``weights`` are the totals of the previous round, with the same shapes and dtypes."""
         del work
-        return Trained(to_sums(self._question, self._summary, weights), self.samples())
+        return to_sums(self._question, self._summary, weights)
 
 
 @checked_by(lambda context: read_question(context.parameters))

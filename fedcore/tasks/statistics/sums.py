@@ -1,6 +1,6 @@
 """Write a site's summary as arrays that add up over the sites, and read the totals.
 
-The shapes depend only on the question, so the job can use ``aggregation.algorithm: sum`` with secure aggregation. Every round sends the
+The shapes depend only on the question, so the arrays can be added up with secure aggregation. Every round sends the
 same counts and means, and a histogram for quantiles. In the first round it has a bin for each power of two, which locates each quantile
 whatever the outliers are. Later rounds have fine bins around these locations. The histogram counts the summary's groups at their means, and
 not the records at their values: a coordinator that chooses the edges learns no more than those means.

@@ -1,0 +1,32 @@
+"""The strategy of a statistics job, whose task is `fedcore.tasks.statistics`. See docs/statistics.md."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore.strategy import Replies, Request, Strategy, StrategyContext
+from fedcore.tasks.statistics.question import read_question
+from fedcore.tasks.statistics.sums import zero_sums
+
+if TYPE_CHECKING:
+    from fedcore.tasks.task import Weights
+
+
+class PooledStatistics(Strategy):
+    """Adds up the summaries of all sites. The state is the totals, from which the sites choose the histogram bins of the next round."""
+
+    def __init__(self, context: StrategyContext) -> None:
+        super().__init__(context)
+        self._question = read_question(context.task_parameters)
+
+    def start(self, weights: Weights) -> Weights:  # noqa: ARG002 - the signature of the method
+        """Return zeros with the shapes and dtypes of `fedcore.tasks.statistics.sums.to_sums`."""
+        return zero_sums(self._question)
+
+    def request(self, state: Weights, round: int) -> Request:  # noqa: A002, ARG002 - as above
+        """Ask for the sites' sums, which have the shapes and dtypes of ``state``."""
+        return Request("sums", state, reduce="sum")
+
+    def update(self, state: Weights, replies: Replies) -> Weights:  # noqa: ARG002 - as above
+        """Return the new totals, with the shapes and dtypes of ``state``."""
+        return dict(replies)
