@@ -9,32 +9,32 @@ class EncodedUpdate
   attr_reader :exponents
 
   # `base` and `trained` have a flat array for each tensor, in the order of the global model's file.
-  def initialize(grid, base, trained, samples)
-    @grid, @trained, @samples = grid, trained, samples
+  def initialize(encoding, base, trained, samples)
+    @encoding, @trained, @samples = encoding, trained, samples
     @deltas = trained.zip(base).map { |new, old| new.zip(old).map { |after, before| after - before } }
     spent = 0
-    by_size = trained.each_index.sort_by { |place| [trained[place].size, place] }
-    @scaled = by_size.select { |place| (spent += EXACT_BYTES * trained[place].size) > grid["exact_bytes"] }.sort
-    @exponents = rejection ? [] : @scaled.map { |place| exponent(@deltas[place].map(&:abs).max) }
+    by_size = trained.each_index.sort_by { |index| [trained[index].size, index] }
+    @scaled = by_size.select { |index| (spent += EXACT_BYTES * trained[index].size) > encoding["exact_bytes"] }.sort
+    @exponents = rejection ? [] : @scaled.map { |index| exponent(@deltas[index].map(&:abs).max) }
   end
 
   # Returns the check that the update fails, or nil. Nobody else can check it once it is masked.
   def rejection
     all = @deltas.flatten
     return "non_finite" unless all.all?(&:finite?)
-    return "out_of_range" if all.map(&:abs).max > @grid.fetch("max_change", Float::INFINITY)
+    return "out_of_range" if all.map(&:abs).max > @encoding.fetch("max_change", Float::INFINITY)
 
-    "norm" if Math.sqrt(all.sum(&:abs2)) > @grid.fetch("max_norm", Float::INFINITY)
+    "norm" if Math.sqrt(all.sum(&:abs2)) > @encoding.fetch("max_norm", Float::INFINITY)
   end
 
   # Yields each ring element with its size in bytes. `agreed` has the largest exponents among the members.
   def each_element(agreed)
     return enum_for(:each_element, agreed) unless block_given?
 
-    @trained.each_with_index do |values, place|
-      if (scale = @scaled.index(place))
-        step = agreed[scale] - (@grid["width"] - 7)
-        @deltas[place].each { |delta| yield (Math.ldexp(delta, -step) * @samples).round(half: :even), @grid["width"] / 8 }
+    @trained.each_with_index do |values, index|
+      if (scale = @scaled.index(index))
+        step = agreed[scale] - (@encoding["width"] - 7)
+        @deltas[index].each { |delta| yield (Math.ldexp(delta, -step) * @samples).round(half: :even), @encoding["width"] / 8 }
       else
         values.each { |value| yield Math.ldexp(value, 149).to_i * @samples, EXACT_BYTES }
       end

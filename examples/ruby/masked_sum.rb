@@ -38,7 +38,7 @@ class MaskedSum
     demand(round > @signed_round, "second_sum")
     @round, @base, @update, @digest = round, base, update, nil
     @context = [@run, round, base, @terms]
-    @secrets = %w[pair own box].to_h { |name| [name, 2**254 + 8 * SecureRandom.random_number(2**251)] }
+    @secrets = %w[pair own encryption].to_h { |name| [name, 2**254 + 8 * SecureRandom.random_number(2**251)] }
     @scales = SecureRandom.bytes(32) + update.exponents.pack("s<*")
     keys = @secrets.keys.to_h { |name| [name, hex(private_key(name).public_to_der[-32..])] }
     keys.merge!("index" => @index, "scales" => sha256(@scales))
@@ -48,22 +48,22 @@ class MaskedSum
 
   # Checks the list of members, and returns signed, encrypted shares for each other member.
   def share(cohort)
-    lines = cohort["members"].map { |one| one.values_at("index", "pair", "own", "box", "scales", "signer").join(" ") }
+    lines = cohort["members"].map { |one| one.values_at("index", "pair", "own", "encryption", "scales", "signer").join(" ") }
     digest = sha256(["fedcore cohort", *@context, cohort["threshold"], *lines].join("\n"))
     join(*cohort.values_at("members", "threshold")) unless @digest
     demand((@digest ||= digest) == digest, "second_cohort")
-    boxes = others.sort_by { |one| one["index"] }.to_h do |one|
-      cipher = box_cipher(:encrypt, one, @index, one["index"])
+    encrypted_shares = others.sort_by { |one| one["index"] }.to_h do |one|
+      cipher = share_cipher(:encrypt, one, @index, one["index"])
       [one["index"].to_s, hex(cipher.update(shares_for(one["index"]) + @scales) + cipher.final + cipher.auth_tag)]
     end
-    { "boxes" => boxes, "boxes_signature" => sign(["fedcore shares", @digest, @index, *boxes.map { |pair| pair.join(" ") }].join("\n")) }
+    { "encrypted_shares" => encrypted_shares, "shares_signature" => sign(["fedcore shares", @digest, @index, *encrypted_shares.map { |pair| pair.join(" ") }].join("\n")) }
   end
 
   # Returns the answer to the step "upload", and the masked update unless the answer is a complaint.
-  def hide(boxes)
-    received = others.to_h { |one| [one["index"].to_s, open_box(one, boxes)] }
+  def hide(encrypted_shares)
+    received = others.to_h { |one| [one["index"].to_s, decrypt_share(one, encrypted_shares)] }
     invalid = received.select { |_, content| content.nil? }.keys
-    return [{ "complaints" => invalid.to_h { |index| [index, sha256(boxes[index].to_s)] } }, nil] if invalid.any?
+    return [{ "complaints" => invalid.to_h { |index| [index, sha256(encrypted_shares[index].to_s)] } }, nil] if invalid.any?
 
     exponents = [@update.exponents, *received.values.map { |content| content[96..].unpack("s<*") }].transpose.map(&:max)
     purpose = "mask #{@digest} #{sha256(exponents.pack('s<*'))}"
@@ -87,11 +87,11 @@ class MaskedSum
   end
 
   # Returns one share per member: of its self-mask secret if it is included, otherwise of its pairwise secret.
-  def open(counted, signatures, boxes)
+  def open(counted, signatures, encrypted_shares)
     demand(members.count { |one| signed?(one, signatures[one["index"].to_s], sum_text(counted)) } >= @threshold, "unsigned_sum")
     agree(counted)
     members.to_h do |one|
-      both = one["index"] == @index ? shares_for(@index) : open_box(one, boxes)
+      both = one["index"] == @index ? shares_for(@index) : decrypt_share(one, encrypted_shares)
       [one["index"].to_s, both && hex(both[counted.include?(one["index"]) ? 32 : 0, 32])]
     end.compact
   end
@@ -113,15 +113,15 @@ class MaskedSum
     )
   end
 
-  def own_cell
+  def own_group
     left = (0...@workers).to_a
     order = (@workers - 1).downto(0).map do |last|
-      place = (OpenSSL::Digest.digest("SHA256", "draw:#{@seed}:#{@round}:#{last}").unpack1("N") >> 1) % (last + 1)
-      left[place].tap { left[place] = left[last] }
+      position = (OpenSSL::Digest.digest("SHA256", "draw:#{@seed}:#{@round}:#{last}").unpack1("N") >> 1) % (last + 1)
+      left[position].tap { left[position] = left[last] }
     end
     sample = order.each_slice(@per_round).find { |one| one.include?(@index) }.sort
-    cells = (sample.size + 31) / 32
-    sample.select.with_index { |_, position| position % cells == sample.index(@index) % cells }
+    groups = (sample.size + 31) / 32
+    sample.select.with_index { |_, position| position % groups == sample.index(@index) % groups }
   end
 
   def join(members, threshold)
@@ -130,10 +130,10 @@ class MaskedSum
     demand(earlier.nil? || (earlier == members.map { |one| one["index"] }.sort && threshold == members.size), "other_members")
     known = members.all? { |one| signed?(one, one["signature"], keys_text(one)) }
     demand(known && members.uniq { |one| one["index"] } == members, "unknown_key")
-    cell = own_cell
-    demand(members.all? { |one| cell.include?(one["index"]) }, "other_cell")
-    places = members.map { |one| one["signer"] }.tally.values
-    demand(places.size >= @fewest && threshold.between?((cell.size + places.max(@colluding).sum) / 2 + 1, members.size), "small_cohort")
+    group = own_group
+    demand(members.all? { |one| group.include?(one["index"]) }, "other_group")
+    slots = members.map { |one| one["signer"] }.tally.values
+    demand(slots.size >= @fewest && threshold.between?((group.size + slots.max(@colluding).sum) / 2 + 1, members.size), "small_cohort")
     @members, @threshold = members, threshold
     @polynomials = %w[pair own].map { |name| [*Array.new(threshold - 1) { SecureRandom.random_number(PRIME) }, @secrets[name]] }
   end
@@ -143,19 +143,19 @@ class MaskedSum
   def shares_for(index) = @polynomials.map { |all| raw(all.reduce { |value, one| (value * (index + 1) + one) % PRIME }) }.join
 
   # Returns the two shares, the salt and the exponents of a member, or nil if they are invalid.
-  def open_box(sender, boxes)
-    box = [boxes[sender["index"].to_s].to_s].pack("H*")
-    return unless box.bytesize == 80 + @scales.bytesize
+  def decrypt_share(sender, encrypted_shares)
+    share = [encrypted_shares[sender["index"].to_s].to_s].pack("H*")
+    return unless share.bytesize == 80 + @scales.bytesize
 
-    cipher = box_cipher(:decrypt, sender, sender["index"], @index)
-    cipher.auth_tag = box[-16..]
-    content = cipher.update(box[...-16]) + cipher.final
+    cipher = share_cipher(:decrypt, sender, sender["index"], @index)
+    cipher.auth_tag = share[-16..]
+    content = cipher.update(share[...-16]) + cipher.final
     content if sha256(content[64..]) == sender["scales"]
   rescue OpenSSL::Cipher::CipherError
     nil
   end
 
-  def box_cipher(way, other, from, to) = cipher("chacha20-poly1305", way, common("box", other, "box #{@digest} #{from} #{to}"))
+  def share_cipher(way, other, from, to) = cipher("chacha20-poly1305", way, common("encryption", other, "encryption #{@digest} #{from} #{to}"))
 
   # Each key encrypts only one message, so the nonce is zero.
   def cipher(name, way, key)
@@ -171,7 +171,7 @@ class MaskedSum
   def derive(secret, purpose) = OpenSSL::KDF.hkdf(secret, salt: "", info: "fedcore #{purpose}", length: 32, hash: "SHA256")
   def private_key(name) = OpenSSL::PKey.read(X25519_PRIVATE + raw(@secrets[name]))
   def sign(text) = [@identity.sign(nil, text)].pack("m0").tr("+/", "-_")
-  def keys_text(keys) = ["fedcore keys", *@context, *keys.values_at("index", "pair", "own", "box", "scales")].join("\n")
+  def keys_text(keys) = ["fedcore keys", *@context, *keys.values_at("index", "pair", "own", "encryption", "scales")].join("\n")
   def sum_text(counted) = "fedcore sum\n#{@digest}\n#{counted.sort.join(',')}"
   def raw(number, size = 32) = [number.to_s(16).rjust(2 * size, "0")].pack("H*").reverse
   def sha256(bytes) = OpenSSL::Digest.hexdigest("SHA256", bytes)

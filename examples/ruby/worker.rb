@@ -104,7 +104,7 @@ class Worker
   def encode(round, base, model)
     return { "weights" => XMLRPC::Base64.new(model.to_safetensors) } unless @sum
 
-    update = EncodedUpdate.new(@grid, Perceptron.new(base).tensors, model.tensors, @images.size)
+    update = EncodedUpdate.new(@encoding, Perceptron.new(base).tensors, model.tensors, @images.size)
     return { "rejection" => update.rejection } if update.rejection
 
     { "sum" => @sum.offer(round, OpenSSL::Digest.hexdigest("SHA256", base), update) }
@@ -117,11 +117,11 @@ class Worker
       case @last && @sum.keys? && order["step"]
       when "share" then @sum.share(order["cohort"])
       when "upload"
-        answer, masked = @sum.hide(order["boxes"])
+        answer, masked = @sum.hide(order["encrypted_shares"])
         update.merge!(@last[1], "weights" => XMLRPC::Base64.new(masked)) if masked
         answer
       when "agree" then { "signature" => @sum.agree(order["counted"]) }
-      when "open" then { "shares" => @sum.open(*order.values_at("counted", "signatures", "boxes")) }
+      when "open" then { "shares" => @sum.open(*order.values_at("counted", "signatures", "encrypted_shares")) }
       else { "unable" => true } # an earlier process had the keys
       end
     call("submit", task["round"], update)
@@ -166,7 +166,7 @@ class Worker
   def register
     welcome = @client.call("fedcore.register", @hello)
     @session, @heartbeat_seconds = welcome.values_at("session", "heartbeat_seconds")
-    @grid ||= welcome["grid"]
+    @encoding ||= welcome["encoding"]
     @sum ||= MaskedSum.new(welcome) if welcome["masking"]
     @sum&.check_welcome(welcome)
   end

@@ -198,7 +198,7 @@ def run_view(plan: Plan, options: RunOptions) -> AbstractContextManager[View]:
         spec.workers.replicas,
         spec.quorum,
         evaluators=spec.workers.evaluators,
-        place=" · ".join(describe_clients(spec.simulation)),
+        subtitle=" · ".join(describe_clients(spec.simulation)),
         color=options.color,
         verbose=options.verbose,
         log_format=options.log_format,

@@ -72,10 +72,10 @@ def follow(run_dir: Path, *, color: bool = True, log_format: Literal["text", "js
     past = tail.read()
     page = next((f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), "")
     extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
-    place = " · ".join(describe_clients(job.spec.simulation))
+    subtitle = " · ".join(describe_clients(job.spec.simulation))
     evaluators = job.spec.workers.evaluators
     with make_view(
-        job.metadata.name, *_size(job), evaluators=evaluators, place=place, color=color, log_format=log_format, extras=extras
+        job.metadata.name, *_size(job), evaluators=evaluators, subtitle=subtitle, color=color, log_format=log_format, extras=extras
     ) as view:
         for event in past:
             view.event(event)
@@ -99,7 +99,7 @@ def why(run: str) -> int:
     if running:
         text.add(f"{name} is running, and has completed {done}")
         job = load_job(run_dir / JOB)
-        for sentence in _troubles(run_dir, job, now):
+        for sentence in _problems(run_dir, job, now):
             text.add(sentence, ASK_SITES if job.spec.workers.sites and not (run_dir / LOGS).is_dir() else WORKER_LOGS)
     elif summary["phase"] == Phase.INTERRUPTED:
         text.add(f"{name} was interrupted after {done}", "continue it with `{resume}`")
@@ -131,14 +131,14 @@ def _why_in_bucket(url: str) -> int:
     return 0
 
 
-def _troubles(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
+def _problems(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     """Yield the problems that block a running job."""
     state, address = LiveState.begin(*_size(job), evaluators=job.spec.workers.evaluators), ""
     for event in read_events(run_dir / EVENTS):
         state.feed(event)
         address = event.metrics if isinstance(event, Listening) else address
     progress = _read_progress(address)
-    yield from state.troubles(now, absent=progress is None)
+    yield from state.problems(now, absent=progress is None)
     if progress is None:
         yield "The coordinator does not answer, so it is unknown who else is missing"
     elif progress.missing:

@@ -113,7 +113,7 @@ class Aggregator:
         begin_mean: Callable[..., Mean] | None = None,
     ) -> None:
         self._codec = _codec_of_job(spec)
-        self._encoding, self._groups = spec.grid, spec.groups
+        self._encoding, self._groups = spec.encoding, spec.groups
         self._seed = spec.seed
         self._download = spec.download_compression
         self._algorithm = spec.aggregation.rule
@@ -126,7 +126,7 @@ class Aggregator:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
         self._lanes = ThreadPoolExecutor(lanes, thread_name_prefix="lane")
-        self._workspace = Workspace(lanes, self._start_all, begin_mean if spec.grid is None else self._begin_masked)
+        self._workspace = Workspace(lanes, self._start_all, begin_mean if spec.encoding is None else self._begin_masked)
         self._masked: MaskedMean | None = None
         self._has_own_mean = begin_mean is not None
         self._held = held
@@ -380,7 +380,7 @@ class Aggregator:
     def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
         assert self._masked is not None
         for part in masked.parts:
-            self._masked.unmask(part.cell.number, masked.recover_masks(part), masked.exponents(part))
+            self._masked.unmask(part.group.number, masked.recover_masks(part), masked.exponents(part))
         return PrecisionLost(round=version, tensors=sorted(self._masked.imprecise)[:_LISTED_TENSORS]) if self._masked.imprecise else None
 
     def _compare(self, updates: list[UpdateFile]) -> list[Comparison]:
@@ -428,8 +428,8 @@ def _blank_reply(request: RequestFile) -> BaseVersion:
 
 
 def _codec_of_job(spec: Spec) -> Codec:
-    if spec.grid is not None:
-        return SecureCodec(spec.grid)
+    if spec.encoding is not None:
+        return SecureCodec(spec.encoding)
     return make_codec(spec.compression) if spec.simulation is None else PartialSums()
 
 

@@ -34,7 +34,7 @@ def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None) -> Welco
         "compression": spec.compression,
         # The others may change while the job runs, and only the coordinator applies them.
         "transforms": {path: value for path, value in spec.transforms.items() if path.partition(".")[0] in DEFINING_PARTS},
-        "grid": spec.grid,
+        "encoding": spec.encoding,
         "masking": spec.masking,
         "privacy": spec.privacy_plan,
         "baselines": spec.evaluation.baselines or None,

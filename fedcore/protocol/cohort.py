@@ -79,7 +79,7 @@ class KeyOffer(_Agreed):
     """Key for the pairwise masks."""
     own: Hex
     """Key for the self-mask."""
-    box: Hex
+    encryption: Hex
     """Key for the encrypted shares that other members send to it."""
     scales: Hex
     """Commitment to its exponents, so that it cannot tell different ones to different members."""
@@ -92,7 +92,7 @@ class KeyOffer(_Agreed):
 
     def text(self, context: SumContext) -> bytes:
         """Return the text to sign: the keys and their purpose."""
-        return f"fedcore keys\n{context.text}\n{self.index}\n{self.pair}\n{self.own}\n{self.box}\n{self.scales}".encode()
+        return f"fedcore keys\n{context.text}\n{self.index}\n{self.pair}\n{self.own}\n{self.encryption}\n{self.scales}".encode()
 
 
 class SumCohort(_Agreed):
@@ -107,7 +107,7 @@ class SumCohort(_Agreed):
     @cached_property
     def digest(self) -> str:
         """Hex SHA-256 of the whole list. Every key is derived from it, so members that received different lists share no secrets."""
-        members = (f"{one.index} {one.pair} {one.own} {one.box} {one.scales} {one.signer}" for one in self.members)
+        members = (f"{one.index} {one.pair} {one.own} {one.encryption} {one.scales} {one.signer}" for one in self.members)
         return hashlib.sha256("\n".join(["fedcore cohort", self.context.text, str(self.threshold), *members]).encode()).hexdigest()
 
     @cached_property

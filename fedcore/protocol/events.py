@@ -350,7 +350,7 @@ class QuorumRegained(Event):
 class UpdateCompared(Event):
     """An accepted update was compared with the others of its round (``aggregation.compareUpdates``)."""
 
-    omitted_if_none = frozenset({"cell"})
+    omitted_if_none = frozenset({"group"})
 
     event: Literal["update_compared"] = "update_compared"
     round: int
@@ -359,7 +359,7 @@ class UpdateCompared(Event):
     """L2 norm of its delta from the global model, over all trained tensors."""
     cosine: float | None = None
     """Cosine similarity between that delta and the mean of the others, from -1 to 1. Null if either is zero."""
-    cell: int | None = None
+    group: int | None = None
     """With secure aggregation: the worker's group. Both numbers then describe the group's mean."""
 
 

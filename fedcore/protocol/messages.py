@@ -284,7 +284,7 @@ class Welcome(Message):
     """The values of the job's fields that turn on a transform, by path (`fedcore.transforms`)."""
     steps: bool | None = None
     """True if the worker should keep each global model to download deltas; see `Base.step`."""
-    grid: FixedPointEncoding | None = None
+    encoding: FixedPointEncoding | None = None
     """With secure aggregation: the encoding of the updates."""
     masking: SecureAggregationTerms | None = None
     """Set if the job uses secure aggregation, so that the coordinator learns only the sum of the updates (docs/privacy.md)."""
@@ -368,7 +368,7 @@ class SumOrder(Message):
     step: SumStep
     cohort: SumCohort
     """The members."""
-    boxes: dict[int, str] = Field(default_factory=dict)
+    encrypted_shares: dict[int, str] = Field(default_factory=dict)
     """For ``upload`` and ``open``: the encrypted shares that the other members sent to this one, by index."""
     counted: tuple[int, ...] = ()
     """For ``agree`` and ``open``: members whose updates are in the sum."""
@@ -397,8 +397,8 @@ class SumAnswer(Message):
     """Sent with a masked upload: the largest exponent among the members, for each scaled tensor."""
     complaints: dict[int, Hex] = Field(default_factory=dict, max_length=32)
     """Sent instead of a masked upload: the hashes of the encrypted shares that are invalid, by the index of their sender."""
-    boxes: dict[int, str] | None = None
-    boxes_signature: str = ""
+    encrypted_shares: dict[int, str] | None = None
+    shares_signature: str = ""
     signature: str | None = None
     shares: dict[int, Hex] | None = None
     unable: bool = False

@@ -145,7 +145,7 @@ def _differences(history: RunHistory) -> Table:
     by_name: dict[str, dict[int, UpdateCompared]] = {}
     for entries in history.entries.values():
         for event in filter(None, (entry.compared for entry in entries.values())):
-            by_name.setdefault(event.worker if event.cell is None else f"cell {event.cell}", {})[event.round] = event
+            by_name.setdefault(event.worker if event.group is None else f"group {event.group}", {})[event.round] = event
     found = []
     for worker, rounds in by_name.items():
         compared = rounds.values()

@@ -80,7 +80,7 @@ class SiteResults:
         if site is not None:
             return self._get(model, site if model == "alone" else None, site, metric)
         values, weights = [], []
-        for one in filter(None, self._places):
+        for one in filter(None, self._eval_sites):
             found = {name: self._compared(name, one, metric) for name in self.models}
             shown = {name: value for name, value in found.items() if isinstance(value, int | float)}
             if shown == found:  # all models are averaged over the same sites
@@ -89,10 +89,10 @@ class SiteResults:
         return fmean(values, weights) if sum(weights) else None
 
     @property
-    def _places(self) -> list[str | None]:
+    def _eval_sites(self) -> list[str | None]:
         """The sites on whose data a baseline was evaluated, and then None if one was evaluated on all of them together."""
-        places = {site for model, _, site in self._events if model != "federated"}
-        return [*[site for site in self.sites if site in places][:_MAX_SITES], *([None] if None in places else [])]
+        eval_sites = {site for model, _, site in self._events if model != "federated"}
+        return [*[site for site in self.sites if site in eval_sites][:_MAX_SITES], *([None] if None in eval_sites else [])]
 
     def _samples(self, site: str | None) -> str:
         samples = max(event.samples for event in self._events.values() if event.site == site)
@@ -110,8 +110,8 @@ class SiteResults:
     def _comparison(self) -> Table | None:
         if self.metric is None or not {"alone", "pooled"} & set(self.models):
             return None
-        models, places = self.models, self._places
-        by_metric = len(places) == 1
+        models, eval_sites = self.models, self._eval_sites
+        by_metric = len(eval_sites) == 1
         has_gain = {"alone", "federated"} <= set(models) and any(name in self._modes for name in self.metrics[: None if by_metric else 1])
 
         def cells(site: str | None, metric: str) -> list[str]:
@@ -127,23 +127,25 @@ class SiteResults:
         }
         note = " ".join(meanings[name] for name in head)
         if by_metric:
-            note = f"On the validation data of {places[0] or ALL_SITES} (samples: {self._samples(places[0])}). {note}"
-            return Table("Alone against federated", ("metric", *head), [(name, *cells(places[0], name)) for name in self.metrics], note)
+            note = f"On the validation data of {eval_sites[0] or ALL_SITES} (samples: {self._samples(eval_sites[0])}). {note}"
+            return Table("Alone against federated", ("metric", *head), [(name, *cells(eval_sites[0], name)) for name in self.metrics], note)
         direction = {"max": " (higher is better)", "min": " (lower is better)"}.get(self._modes.get(self.metric, ""), "")
         note = f"{self.metric}{direction} on each site's validation data. {note}"
-        if None in places:
+        if None in eval_sites:
             note += " Mean of sites: weighted by samples, over the sites that have all values."
-        rows = [(site or "mean of sites", *cells(site, self.metric)) for site in places]
+        rows = [(site or "mean of sites", *cells(site, self.metric)) for site in eval_sites]
         return Table("Alone against federated", ("site", *head), rows, note)
 
     def _by_site(self) -> Table | None:
-        ordered = dict.fromkeys([*self._places, *self.sites[:_MAX_SITES], None])
-        places = [site for site in ordered if ("federated", None, site) in self._events]
-        if not places or (len(places) == 1 and places == self._places and self.metrics):  # the comparison has the same numbers
+        ordered = dict.fromkeys([*self._eval_sites, *self.sites[:_MAX_SITES], None])
+        eval_sites = [site for site in ordered if ("federated", None, site) in self._events]
+        if not eval_sites or (
+            len(eval_sites) == 1 and eval_sites == self._eval_sites and self.metrics
+        ):  # the comparison has the same numbers
             return None
         rows = [
             (self._label(site), self._samples(site), *(_text(self._get("federated", None, site, name)) for name in self.metrics))
-            for site in places
+            for site in eval_sites
         ]
         note = "The final global model on each site's validation data."
         if any(event.noisy for event in self._events.values()):
@@ -160,11 +162,11 @@ class SiteResults:
         models = [(f"{site} alone", "alone", site) for site in self.trainers[:_MAX_SITES]]
         others = [(model, model, None) for model in self.models if model != "alone"]
         rows = [
-            (label, *(_text(self._get(model, trainer, site, self.metric)) for site in self._places))
+            (label, *(_text(self._get(model, trainer, site, self.metric)) for site in self._eval_sites))
             for label, model, trainer in (*models, *others)
         ]
         note = f"{self.metric} of each model (rows) on each site's validation data (columns)."
-        return Table("Every model on every site", ("model", *(site or ALL_SITES for site in self._places)), rows, note)
+        return Table("Every model on every site", ("model", *(site or ALL_SITES for site in self._eval_sites)), rows, note)
 
     def _with_legend(self, table: Table) -> Table:
         notes = [table.note]

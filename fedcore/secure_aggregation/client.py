@@ -63,9 +63,9 @@ class SecureAggregationClient(Protection):
 
     def __init__(self, options: WorkerOptions, welcome: Welcome, state_dir: Path, code: str = "") -> None:
         assert welcome.masking is not None
-        assert welcome.grid is not None
+        assert welcome.encoding is not None
         _check_terms(options, welcome.masking)
-        self.codec = SecureCodec(welcome.grid)
+        self.codec = SecureCodec(welcome.encoding)
         self._run, self._terms = welcome.run_id, welcome.signed_terms
         self._epochs = welcome.masking.min_epochs, welcome.masking.max_epochs
         self._seeds = welcome.seed, welcome.index
@@ -198,10 +198,10 @@ class SecureAggregationClient(Protection):
         _, report, update = self._sealed
         try:
             with _exit_on_violation():
-                exponents, masks = self._member.masks(order.sum.boxes)
+                exponents, masks = self._member.masks(order.sum.encrypted_shares)
         except InvalidSharesError as error:
             log_event("shares_invalid", at="warning", round=order.round, error=str(error))
-            complaints = {index: hash_share(order.sum.boxes.get(index, "")) for index in error.senders}
+            complaints = {index: hash_share(order.sum.encrypted_shares.get(index, "")) for index in error.senders}
             return Contribution(UpdateReport(base=order.base.id, sum=SumAnswer(complaints=complaints)))
         self._history.add_epochs(self._model_sha256, self._trained_epochs)
         answer = SumAnswer(cohort=order.sum.cohort.digest, exponents=exponents)
@@ -215,15 +215,15 @@ class SecureAggregationClient(Protection):
         with _exit_on_violation():
             match order.step:
                 case SumStep.SHARE:
-                    boxes, signature = self._member.share(order.cohort)
+                    encrypted_shares, signature = self._member.share(order.cohort)
                     self._compare_code(order.cohort)
                     masked = self._mask_metrics(order)
                     statistics = {name: masked.pop(name) for name in list(masked) if name.startswith(STATISTIC)}
-                    return SumAnswer(boxes=boxes, boxes_signature=signature, metrics=masked, statistics=statistics)
+                    return SumAnswer(encrypted_shares=encrypted_shares, shares_signature=signature, metrics=masked, statistics=statistics)
                 case SumStep.AGREE:
                     return SumAnswer(signature=self._member.agree(order.counted))
                 case _:
-                    return SumAnswer(shares=self._member.open(order.counted, order.signatures, order.boxes))
+                    return SumAnswer(shares=self._member.open(order.counted, order.signatures, order.encrypted_shares))
 
     def _mask_metrics(self, order: SumOrder) -> dict[str, str]:
         masked = self._member.mask_metrics(self._metrics, order.holders)

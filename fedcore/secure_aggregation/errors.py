@@ -18,7 +18,7 @@ class Violation(StrEnum):
     """The sum would have too few members, or could be unmasked by too few."""
     UNKNOWN_KEY = "unknown_key"
     """A member is not in the worker's own roster, or its keys are not signed by it."""
-    OTHER_CELL = "other_cell"
+    OTHER_GROUP = "other_group"
     """The list contains a member outside this worker's group."""
     OLD_COHORT = "old_cohort"
     """The list does not contain this worker's latest keys."""

@@ -183,7 +183,7 @@ class MaskedMean:
             samples = sum(samples for _, samples in self._updates_of([group]))
             means.append(UpdateFile(writer.finish(), memory_reader(memoryview(body)), "", samples, group))
         return [
-            compared._replace(worker=self._names[index], cell=mean.index)
+            compared._replace(worker=self._names[index], group=mean.index)
             for mean, compared in zip(means, compare_updates(self._base, means), strict=True)
             for index, _ in sorted(self._updates_of([mean.index]))
         ]

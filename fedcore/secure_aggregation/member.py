@@ -177,7 +177,7 @@ class Member:
         self._refuse_round(context)
         if self._state.draws.get(context.run, self._trust.draw) != self._trust.draw:
             raise ProtocolViolationError(
-                Violation.OTHER_CELL, "seed or workersPerRound has changed since this run started; start a new run"
+                Violation.OTHER_GROUP, "seed or workersPerRound has changed since this run started; start a new run"
             )
         draws = {**self._state.draws, context.run: self._trust.draw}
         scales = None if exponents is None else tuple(exponents)
@@ -216,7 +216,7 @@ class Member:
             is_hidden = {self._index} <= set(among) <= cohort.by_index.keys() and self._count(among) >= self._trust.min_organizations
             if is_hidden and (sums.get(what) or self._history.members(cohort.context.base, what)) in {(), among}:
                 purpose = f"metric {cohort.digest} {','.join(map(str, among))} {name}"
-                keys = self._by_sign({i: self._common("box", cohort.by_index[i], purpose) for i in among if i != self._index})
+                keys = self._by_sign({i: self._common("encryption", cohort.by_index[i], purpose) for i in among if i != self._index})
                 masked[name], sums[what] = hide_metric(*own, *keys) if isinstance(own, tuple) else hide_statistic(own, *keys), among
         self._history.add(cohort.context.base, sums)
         return masked
@@ -336,7 +336,7 @@ class Member:
         group = self._group(cohort.context)
         if outsiders := cohort.by_index.keys() - set(group):
             raise ProtocolViolationError(
-                Violation.OTHER_CELL, f"worker-{min(outsiders)} is not in this worker's group, in a job of {trust.workers}"
+                Violation.OTHER_GROUP, f"worker-{min(outsiders)} is not in this worker's group, in a job of {trust.workers}"
             )
         signers = trust.organizations(members)
         if len(set(signers)) < trust.min_organizations or len(cohort.by_index) < len(members):
@@ -390,7 +390,7 @@ class Member:
 
     def _make_offer(self) -> KeyOffer:
         assert self._state.context is not None
-        keys = {purpose: self._secret(purpose).public for purpose in ("pair", "own", "box")}
+        keys = {purpose: self._secret(purpose).public for purpose in ("pair", "own", "encryption")}
         offer = KeyOffer(index=self._index, **keys, scales=hashlib.sha256(self._scales).hexdigest(), signer=public_text(self._key))
         return offer.model_copy(update={"signature": sign(self._key, offer.text(self._state.context))})
 
@@ -405,9 +405,9 @@ class Member:
         return pair, own
 
     def _share_key(self, other: KeyOffer, sender: int, receiver: int) -> bytes:
-        return self._common("box", other, f"box {self._cohort.digest} {sender} {receiver}")
+        return self._common("encryption", other, f"encryption {self._cohort.digest} {sender} {receiver}")
 
-    def _common(self, kind: Literal["pair", "box"], other: KeyOffer, purpose: str) -> bytes:
+    def _common(self, kind: Literal["pair", "encryption"], other: KeyOffer, purpose: str) -> bytes:
         try:
             return self._secret(kind).common(getattr(other, kind), purpose)
         except ValueError:

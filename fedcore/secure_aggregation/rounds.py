@@ -201,7 +201,7 @@ class SecureRounds(RoundProtocol):
             return ""
         is_valid = True
         if (offer := answer.offer) is not None:
-            if is_weak(offer.pair) or is_weak(offer.box):
+            if is_weak(offer.pair) or is_weak(offer.encryption):
                 return "it has a weak key"
             is_own = offer.index == worker.index and state.spec.workers.site_keys.get(worker.index) in {None, offer.signer}
             is_valid = is_own and is_signed(offer.signer, offer.signature, offer.text(self.context))
@@ -248,7 +248,7 @@ class SecureRounds(RoundProtocol):
         """Members of the sum. A sum of metrics ends with its first step, so a member leaves it by answering."""
         if self.sum is None:
             return None
-        return self.sum.members if self.state.round_open else self.sum.members - {*self.sum.boxes, *self.sum.unable}
+        return self.sum.members if self.state.round_open else self.sum.members - {*self.sum.encrypted_shares, *self.sum.unable}
 
     def order_for(self, index: int) -> TaskOrder | None:
         """Return a member's order for the current step."""
@@ -374,7 +374,7 @@ def _take_metrics(current: Round, masked: SecureSum) -> None:
     if current.evaluate_base and (evaluations := _as_evaluations(masked)):
         # The first holder carries a group's statistic, so members of an earlier attempt must not remain beside the new ones.
         for part in masked.parts:
-            for index in part.cell.organisations if evaluations.keys() & part.cell.organisations.keys() else ():
+            for index in part.group.organisations if evaluations.keys() & part.group.organisations.keys() else ():
                 current.evaluations.pop(index, None)
         current.evaluations |= evaluations
 

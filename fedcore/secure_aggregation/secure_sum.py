@@ -68,7 +68,7 @@ class SumProgress(Enum):
 class GroupSum:
     """One group's part of a secure sum."""
 
-    cell: WorkerGroup
+    group: WorkerGroup
     cohort: SumCohort
     metric_weights: dict[str, dict[int, int]]
     """By metric: the samples of each of its holders."""
@@ -81,7 +81,7 @@ class GroupSum:
 
     def is_enough(self, indexes: Collection[int]) -> bool:
         """Return whether the members would agree to unmask the sum of these workers."""
-        return self.cohort.by_index.keys() <= set(indexes) if self.needs_all else bool(self.cell.members(indexes))
+        return self.cohort.by_index.keys() <= set(indexes) if self.needs_all else bool(self.group.members(indexes))
 
 
 @dataclass(slots=True)
@@ -89,7 +89,7 @@ class SecureSum:
     """The state of a masked sum. Everything except the uploads can be persisted."""
 
     parts: list[GroupSum]
-    boxes: dict[int, dict[int, str]] = field(default_factory=dict)
+    encrypted_shares: dict[int, dict[int, str]] = field(default_factory=dict)
     """By index of the sender, then of the receiver."""
     metrics: dict[int, dict[str, str]] = field(default_factory=dict)
     """Masked metrics by sender index, then by name."""
@@ -151,7 +151,7 @@ class SecureSum:
     @property
     def step(self) -> SumStep:
         """What members do now."""
-        if len(self.boxes) < sum(len(part.cohort.members) for part in self.parts):
+        if len(self.encrypted_shares) < sum(len(part.cohort.members) for part in self.parts):
             return SumStep.SHARE
         if not self.counted:
             return SumStep.UPLOAD
@@ -159,7 +159,7 @@ class SecureSum:
 
     @property
     def _answered(self) -> Collection[int]:
-        answers: list[Collection[int]] = [self.boxes, self.uploaded, self.signatures, self.shares]
+        answers: list[Collection[int]] = [self.encrypted_shares, self.uploaded, self.signatures, self.shares]
         return dict(zip(SumStep, answers, strict=True))[self.step]
 
     @property
@@ -173,11 +173,15 @@ class SecureSum:
         if part is None or index not in self.missing or (self.counted and not self.held):
             return None
         step = self.step
-        encrypted_shares = {sender: self.boxes[sender][index] for sender in part.among(self.boxes) if index in self.boxes[sender]}
+        encrypted_shares = {
+            sender: self.encrypted_shares[sender][index]
+            for sender in part.among(self.encrypted_shares)
+            if index in self.encrypted_shares[sender]
+        }
         return SumOrder(
             step=step,
             cohort=part.cohort,
-            boxes=encrypted_shares if step in {SumStep.UPLOAD, SumStep.OPEN} else {},
+            encrypted_shares=encrypted_shares if step in {SumStep.UPLOAD, SumStep.OPEN} else {},
             counted=part.among(self.counted),
             signatures={one: self.signatures[one] for one in part.among(self.signatures)} if step is SumStep.OPEN else {},
             holders={name: tuple(holders) for name, holders in part.metric_weights.items()} if step is SumStep.SHARE else {},
@@ -188,30 +192,32 @@ class SecureSum:
         step, part = self.step, self.part_of(index)
         if part is not None and index in self.missing:
             others = part.cohort.by_index.keys() - {index}
-            if answer.unable or (step is SumStep.SHARE and answer.boxes is not None and answer.boxes.keys() != others):
+            if answer.unable or (
+                step is SumStep.SHARE and answer.encrypted_shares is not None and answer.encrypted_shares.keys() != others
+            ):
                 self.unable.append(index)
-            elif step is SumStep.SHARE and answer.boxes is not None:
-                self._take_shares(part, index, answer.boxes, answer)
+            elif step is SumStep.SHARE and answer.encrypted_shares is not None:
+                self._take_shares(part, index, answer.encrypted_shares, answer)
             elif step is SumStep.UPLOAD and answer.complaints:
                 self._take_complaints(index, {sender: digest for sender, digest in answer.complaints.items() if sender in others})
             elif step is SumStep.AGREE and answer.signature is not None:
                 self.signatures[index] = answer.signature
             elif step is SumStep.OPEN and answer.shares is not None:
                 self.shares[index] = answer.shares
-                if part.cell.number not in self.opened:
+                if part.group.number not in self.opened:
                     with suppress(UnmaskingError):  # too few, or one is wrong
                         self.recover_masks(part)
-                        self.opened.append(part.cell.number)
+                        self.opened.append(part.group.number)
         return self._is_over(step)
 
-    def _take_shares(self, part: GroupSum, index: int, boxes: dict[int, str], answer: SumAnswer) -> None:
-        if is_signed(part.cohort.by_index[index].signer, answer.boxes_signature, part.cohort.shares_text(index, boxes)):
-            self.boxes[index], self.metrics[index], self.statistics[index] = boxes, answer.metrics, answer.statistics
+    def _take_shares(self, part: GroupSum, index: int, encrypted_shares: dict[int, str], answer: SumAnswer) -> None:
+        if is_signed(part.cohort.by_index[index].signer, answer.shares_signature, part.cohort.shares_text(index, encrypted_shares)):
+            self.encrypted_shares[index], self.metrics[index], self.statistics[index] = encrypted_shares, answer.metrics, answer.statistics
         else:
             self._ask_again(index)
 
     def _take_complaints(self, index: int, complaints: Mapping[int, str]) -> None:
-        if accused := [sender for sender, digest in complaints.items() if digest == hash_share(self.boxes[sender][index])]:
+        if accused := [sender for sender, digest in complaints.items() if digest == hash_share(self.encrypted_shares[sender][index])]:
             self.complaints[index] = accused
             self.unable.append(index)
         else:

@@ -422,7 +422,7 @@ class PolicyGuard:
         self._calls: set[str] | None = None
         """A line for each request that this worker has answered: run, method, round and checksum."""
         self._calls_file = None if options.state_dir is None else options.state_dir / f"{options.site or 'worker'}-{options.index}.calls"
-        self._names = {"job": options.job, "id": options.job_id or None, "place": options.index}
+        self._names = {"job": options.job, "id": options.job_id or None, "index": options.index}
         if options.policy is None:
             return
         try:

@@ -113,7 +113,7 @@ class Approval(NamedTuple):
     """SHA-256 of each file, to tell later which have changed."""
 
 
-class Trouble(NamedTuple):
+class PauseReason(NamedTuple):
     """Why a site cannot take part for the moment."""
 
     public: str
@@ -122,13 +122,13 @@ class Trouble(NamedTuple):
     """What stays at the site."""
 
     @classmethod
-    def of_write(cls, error: OSError, path: Path, cause: Cause) -> Trouble:
-        """Return the trouble of a file that cannot be written. ``cause`` applies unless the disk is full."""
+    def of_write(cls, error: OSError, path: Path, cause: Cause) -> PauseReason:
+        """Return the reason for a file that cannot be written. ``cause`` applies unless the disk is full."""
         return cls(Cause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}")
 
     @classmethod
-    def of_exit(cls, exited: Exited, log: Path) -> Trouble:
-        """Return the trouble of a worker that has failed."""
+    def of_exit(cls, exited: Exited, log: Path) -> PauseReason:
+        """Return the reason for a worker that has failed."""
         if exited.exit_code == EXIT_DISK_FULL:
             public: str = Cause.DISK_FULL
         elif exited.cause in Cause.__members__:
@@ -324,9 +324,9 @@ class _Job:
     why: str = ""
     public: str = ""
     """Why the site does not take part, as far as the organizer may know."""
-    failures: dict[int, Trouble] = field(default_factory=dict)
+    failures: dict[int, PauseReason] = field(default_factory=dict)
     """By index: why a worker has failed, until it has recovered."""
-    unwritable: Trouble | None = None
+    unwritable: PauseReason | None = None
     """Set if the files that a worker needs to start could not be written."""
     result: str = ""
     """How the job has ended, as its coordinator has told a worker."""
@@ -381,7 +381,7 @@ class SiteRunner:
         self._jobs: dict[str, _Job] = {}
         self._written: Any = None
         self._unrecorded: deque[tuple[AuditEvent, dict[str, Any]]] = deque(maxlen=_UNRECORDED)
-        self._audit_trouble: Trouble | None = None
+        self._audit_failure: PauseReason | None = None
         self._problems: dict[str, str] = {}
         """The last error of each kind that was logged."""
         self._monitor = ProcessMonitor()
@@ -428,7 +428,7 @@ class SiteRunner:
                 try:
                     self._start(job, action.name)
                 except OSError as error:
-                    job.failures[_index(action.name)] = Trouble.of_write(error, self._directory / job.id, Cause.STATE)
+                    job.failures[_index(action.name)] = PauseReason.of_write(error, self._directory / job.id, Cause.STATE)
                     failed.append(Exited(action.name, 1))
         for exited in failed:
             self._supervise(job, exited)
@@ -586,24 +586,24 @@ class SiteRunner:
                 return
             job.policy, job.supervisor, job.failures = wanted, _supervisor(), {}
         job.unwritable = None
-        if decision.rule is not None and job.compared and job.offered and not job.result and self._audit_trouble is None:
+        if decision.rule is not None and job.compared and job.offered and not job.result and self._audit_failure is None:
             try:
                 self._prepare(job)
             except OSError as error:
-                job.unwritable = Trouble.of_write(error, self._directory / job.id, Cause.STATE)
+                job.unwritable = PauseReason.of_write(error, self._directory / job.id, Cause.STATE)
                 return
             job.relay = decision.rule.relay
             self._supervise(job, WorkersWanted(tuple(offer.indexes)))
 
     def _set_state(self, job: _Job, decision: SiteDecision) -> None:
-        """Log and record a job's state if it has changed. A job that is approved is paused while the site has trouble."""
+        """Log and record a job's state if it has changed. A job that is approved is paused while the site has a problem."""
         running, steady = job.supervisor.running_workers, time.monotonic() - _RECOVERED_SECONDS
         job.failures = {i: one for i, one in job.failures.items() if i in job.offer.indexes and running.get(i, math.inf) > steady}
-        trouble = self._audit_trouble or job.unwritable or next(iter(job.failures.values()), None)
+        pause_reason = self._audit_failure or job.unwritable or next(iter(job.failures.values()), None)
         state: AuditEvent = decision.state
         why, job.public = decision.why, _REASONS_FOR_HUB.get(decision.state, "")
-        if state == "approved" and trouble is not None:
-            state, why, job.public = "paused", str(trouble), str(trouble.public)
+        if state == "approved" and pause_reason is not None:
+            state, why, job.public = "paused", str(pause_reason), str(pause_reason.public)
         elif state == "refused" and job.code:  # how its code differs from that of its partners
             job.public = why
         elif self._policy is None:
@@ -687,12 +687,12 @@ class SiteRunner:
             job.deviated, job.rollbacks[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
             job.wasteful = ""
         elif exited.exit_code and not job.supervisor.interrupted:
-            index, trouble = _index(exited.name), Trouble.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
+            index, pause_reason = _index(exited.name), PauseReason.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:  # that follows each crash, and would hide its cause
-                job.failures[index] = trouble
+                job.failures[index] = pause_reason
             if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
                 job.deviated = time.time()
-                job.wasteful = f"{attempts} attempts at one round have each spent privacy budget, and {trouble}"
+                job.wasteful = f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}"
 
     def _count_attempts(self, job: _Job, index: int) -> int:
         """Return how often a worker has been charged privacy budget for its latest round."""
@@ -727,10 +727,10 @@ class SiteRunner:
                 write_audit(self._audit, event, **fields)
                 self._unrecorded.popleft()
         except OSError as error:
-            self._audit_trouble = Trouble.of_write(error, self._audit, Cause.AUDIT_LOG)
+            self._audit_failure = PauseReason.of_write(error, self._audit, Cause.AUDIT_LOG)
         else:
-            self._audit_trouble = None
-        self._log_problem("audit_failed", "" if self._audit_trouble is None else self._audit_trouble.detail)
+            self._audit_failure = None
+        self._log_problem("audit_failed", "" if self._audit_failure is None else self._audit_failure.detail)
 
     def _conclude(self, job: _Job) -> None:
         """Write the report of a job that has ended: only what this site did in it."""

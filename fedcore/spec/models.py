@@ -1042,7 +1042,7 @@ class Spec(Model):
     """Name of another controller that manages this job. FedCore's operator ignores the job if this is set."""
 
     @property
-    def grid(self) -> FixedPointEncoding | None:
+    def encoding(self) -> FixedPointEncoding | None:
         """The encoding of the updates for secure aggregation, or None if it is off."""
         transport = self.transport
         if not transport.is_fixed_point:

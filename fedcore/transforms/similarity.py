@@ -35,7 +35,7 @@ class Comparison(NamedTuple):
     """L2 norm of its delta; None if the squared norm overflows float64."""
     cosine: float | None
     """Cosine similarity between its delta and the mean of the others, from -1 to 1; None if either is zero or has no norm."""
-    cell: int | None = None
+    group: int | None = None
     """Set under secure aggregation, where both numbers describe the mean of the update's group."""
 
 

@@ -194,7 +194,7 @@ class LivePage:
             if self._finished
             else [text for text in (state.progress(now), *self._limits(clock), state.remaining(now)) if text],
             "end": self._end(),
-            "troubles": [] if self._finished else list(state.troubles(now))[:_SHOWN_WORKERS],
+            "problems": [] if self._finished else list(state.problems(now))[:_SHOWN_WORKERS],
             "metrics": self._metrics,
             "sites": self._comparison(),
             "rounds": [

@@ -254,7 +254,7 @@ class LiveState:
         worst = sorted(self.workers.values(), key=lambda worker: (worker.state, worker.since or now, _index(worker)))
         return worst[:limit] if len(worst) > limit else sorted(worst, key=_index)
 
-    def troubles(self, now: datetime, *, absent: bool = True) -> Iterator[str]:
+    def problems(self, now: datetime, *, absent: bool = True) -> Iterator[str]:
         """Yield a sentence for each problem that blocks or slows down a running job; without ``absent``, none about missing workers."""
         if warning := self.warning(now):
             yield warning[0].upper() + warning[1:]

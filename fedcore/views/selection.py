@@ -25,7 +25,7 @@ def make_view(
     quorum: Quorum,
     *,
     evaluators: int = 0,
-    place: str = "",
+    subtitle: str = "",
     registered: WorkerState = WorkerState.IDLE,
     color: bool = True,
     verbose: bool = False,
@@ -38,8 +38,8 @@ def make_view(
     ----------
     name, rounds, replicas, quorum, evaluators
         Of the job.
-    place : str
-        Where it runs, for the end of the live table's header.
+    subtitle : str
+        Text for the end of the live table's header, such as where the job runs.
     registered : WorkerState
         See `LiveState`.
     color
@@ -51,7 +51,9 @@ def make_view(
     if verbose or log_format == "json" or not (notebook or can_draw()):
         return nullcontext(PlainView(verbose=verbose, log_format=log_format, rounds=rounds, extras=extras or {}))
     state = LiveState.begin(rounds, replicas, quorum, registered, evaluators=evaluators)
-    header = " · ".join([f"fedcore {RELEASE}", name, *describe_size(rounds, replicas, quorum, evaluators), *([place] if place else [])])
+    header = " · ".join(
+        [f"fedcore {RELEASE}", name, *describe_size(rounds, replicas, quorum, evaluators), *([subtitle] if subtitle else [])]
+    )
     if notebook:
         from fedcore.views.notebook_view import NotebookView
 

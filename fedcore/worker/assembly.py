@@ -50,13 +50,13 @@ def check_job(welcome: Welcome, options: WorkerOptions, *, relay: bool) -> None:
     if options.secure_aggregation:
         demand_masks(welcome)
     simulated, clips = welcome.client_sums is not None, options.clip_norm is not None or welcome.clip_norm is not None
-    protected = options.site or options.policy or options.privacy_ledger or welcome.masking or welcome.grid
+    protected = options.site or options.policy or options.privacy_ledger or welcome.masking or welcome.encoding
     unknown = [*(welcome.transforms.keys() - TRANSFORMS.keys()), *({welcome.compression} - {None, *COMPRESSING})]
     problems = {
         "the job has simulated clients, and a site, a worker with --privacy-ledger or one with secure aggregation trains only as itself": (
             simulated and protected
         ),
-        "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.grid is None),
+        "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.encoding is None),
         "this worker clips its updates, which cannot be done in a job with a strategy": clips and welcome.methods,
         "differential privacy covers only the method train": welcome.privacy and set(welcome.methods or ()) - {"train"},
         "a relay cannot take part in a job with simulated clients or differential privacy": (relay and (simulated or welcome.privacy)),

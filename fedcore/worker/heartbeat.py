@@ -89,7 +89,7 @@ class HeartbeatThread:
                 self._send_heartbeats(activity)
             except WorkerExitError as error:
                 # The worker's own next call raises the same error; until then its work is useless.
-                log_event("work_in_vain", reason=str(error.status.reason))
+                log_event("task_abandoned", reason=str(error.status.reason))
                 activity.superseded.set()
                 if error.status.reason is ExitReason.UNREACHABLE:
                     self._session.close(str(error.__cause__))  # a proxy may have accepted an update and never respond

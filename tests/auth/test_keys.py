@@ -1,4 +1,4 @@
-"""Proofs of sites: each is good for one place, one coordinator, one time, and a minute."""
+"""Proofs of sites: each is good for one slot, one coordinator, one time, and a minute."""
 
 import stat
 
@@ -41,7 +41,7 @@ def sites(hospital, tmp_path):
     return (Site(name="hospital", indexes="1-2", public_key=public_text(hospital)), Site(name="bank", indexes="3", public_key=bank))
 
 
-def test_a_proof_is_good_for_one_place_and_one_time(hospital, sites):
+def test_a_proof_is_good_for_one_slot_and_one_time(hospital, sites):
     clock = Clock()
     coordinator = Challenger(KEY, clock)
     token = prove(hospital, "hospital", 2, 1, coordinator.challenge("why").nonce, coordinator.public)

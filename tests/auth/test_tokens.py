@@ -13,7 +13,7 @@ from fedcore.cli.main import app
 KEY = new_key()
 
 
-def test_a_token_proves_one_attempt_of_one_place():
+def test_a_token_proves_one_attempt_of_one_slot():
     token = make_token(KEY, 3, 2)
     assert read_token(KEY, token) == Identity(3, 2)
     assert Identity(3, 2).name == "worker-3"

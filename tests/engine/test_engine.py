@@ -551,7 +551,7 @@ def arrive(job, name, *, attempt=1, index=None, session=None, fingerprint=""):
     return job.reply(lambda ticket: msg.RegisterWorker(ticket, hello, session or f"{name}.{attempt}"))
 
 
-def test_newcomer_in_a_lost_workers_place_keeps_it(bottle):
+def test_newcomer_in_a_lost_workers_slot_keeps_it(bottle):
     job = bottle(1, quorum=FULL, task={"entrypoint": "a:b", "initialWeights": "w"})
     assert arrive(job, "a", attempt=3).index == 0
     job.wait(16)
@@ -587,7 +587,7 @@ def test_lost_worker_comes_back_with_its_session(bottle):
     assert job.engine.members.live_count == 1
 
 
-def test_worker_without_an_index_gets_the_first_free_place(bottle):
+def test_worker_without_an_index_gets_the_first_free_slot(bottle):
     job = bottle(2)
     assert job.register(None, name="site-a", session="a", instance="a").index == 0
     assert job.register(None, name="site-b", session="b", instance="b").index == 1
@@ -621,7 +621,7 @@ def test_foreign_worker_that_only_trains_gets_nothing_else(bottle):
     assert job.task(1).kind is TaskKind.EVALUATE
 
 
-def test_worker_that_still_loads_its_data_has_a_place_and_takes_no_part(bottle):
+def test_worker_that_still_loads_its_data_has_a_slot_and_takes_no_part(bottle):
     job = bottle(1, quorum=FULL)
     assert job.register(0, samples=0, instance="i", session="loading").index == 0
     job.call(lambda ticket: msg.RequestTask("loading", ticket, 5.0))

@@ -24,8 +24,8 @@ KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.EVALUATE, TaskKind.SU
 WORDS = {index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(70)}
 
 
-def damaged(boxes):
-    return {index: box[::-1] for index, box in boxes.items()}
+def damaged(encrypted_shares):
+    return {index: share[::-1] for index, share in encrypted_shares.items()}
 
 
 class Masked:
@@ -43,7 +43,7 @@ class Masked:
         self.evaluating = range(replicas)
         """Workers with held-out data. Each has as many samples as its index and one, and its index as a metric."""
         self.members = Members(replicas, per_round=self.spec["quorum"].get("workersPerRound"), all_members=all_members)
-        self.received = self.sent = lambda _index, boxes: boxes
+        self.received = self.sent = lambda _index, encrypted_shares: encrypted_shares
         """What happens to the encrypted shares on the way to and from a member."""
         self.bottle = bottle(**self.spec)
         self.bottle.begin(kinds=KINDS)
@@ -76,19 +76,19 @@ class Masked:
         order = task.sum
         match order.step:
             case SumStep.SHARE:
-                boxes, signature = member.share(order.cohort)
+                encrypted_shares, signature = member.share(order.cohort)
                 words = member.mask_metrics({name: (index, weight) for name, weight in weights.items()}, order.holders)
-                boxes = self.sent(index, boxes)
+                encrypted_shares = self.sent(index, encrypted_shares)
                 if index in self.faulty:
-                    boxes = damaged(boxes)
-                    signature = sign(self.members.keys[index], order.cohort.shares_text(index, boxes))
-                self.answer(index, SumAnswer(boxes=boxes, boxes_signature=signature, metrics=words), attempt)
+                    encrypted_shares = damaged(encrypted_shares)
+                    signature = sign(self.members.keys[index], order.cohort.shares_text(index, encrypted_shares))
+                self.answer(index, SumAnswer(encrypted_shares=encrypted_shares, shares_signature=signature, metrics=words), attempt)
             case SumStep.UPLOAD if updates:
-                boxes = self.received(index, order.boxes)
+                encrypted_shares = self.received(index, order.encrypted_shares)
                 try:
-                    exponents, self.sums[index] = masked(member, boxes, WORDS[index])
+                    exponents, self.sums[index] = masked(member, encrypted_shares, WORDS[index])
                 except InvalidSharesError as error:
-                    self.answer(index, SumAnswer(complaints={sender: hash_share(boxes[sender]) for sender in error.senders}))
+                    self.answer(index, SumAnswer(complaints={sender: hash_share(encrypted_shares[sender]) for sender in error.senders}))
                 else:
                     masked_for = SumAnswer(cohort=order.cohort.digest, exponents=exponents)
                     assert self.bottle.submit(index, task.round, attempt=attempt, sum=masked_for).result == "accepted"
@@ -97,7 +97,7 @@ class Masked:
             case SumStep.AGREE:
                 self.answer(index, SumAnswer(signature=member.agree(order.counted)), attempt)
             case SumStep.OPEN:
-                self.answer(index, SumAnswer(shares=member.open(order.counted, order.signatures, order.boxes)), attempt)
+                self.answer(index, SumAnswer(shares=member.open(order.counted, order.signatures, order.encrypted_shares)), attempt)
         return order.step
 
     def work_until(self, step, indexes):
@@ -135,7 +135,7 @@ def test_round_ends_with_the_sum_of_all_updates(job):
     job.assert_opened(range(5))
 
 
-def test_member_lost_before_its_boxes(job):
+def test_member_lost_before_its_encrypted_shares(job):
     """The others make new keys, and train no more than that."""
     job.work_until(SumStep.SHARE, range(5))
     job.bottle.reply(lambda ticket: msg.LeaveJob("s4.1", ticket, "left"))
@@ -252,8 +252,8 @@ def test_a_member_that_sends_invalid_shares_is_left_out(job):
 
 def test_a_member_that_complains_about_all_others_is_left_out(job):
     job.work_until(SumStep.UPLOAD, range(5))
-    boxes = job.bottle.task(1).sum.boxes
-    job.answer(1, SumAnswer(complaints={sender: hash_share(box) for sender, box in boxes.items()}))
+    encrypted_shares = job.bottle.task(1).sum.encrypted_shares
+    job.answer(1, SumAnswer(complaints={sender: hash_share(share) for sender, share in encrypted_shares.items()}))
     assert job.protocol.sum.culprits == {1}
     finish(job, range(5))
     job.assert_opened([0, 2, 3, 4])
@@ -263,7 +263,11 @@ def test_a_member_that_complains_about_all_others_is_left_out(job):
 @pytest.mark.parametrize(("times", "counted"), [(2, range(5)), (1000, range(4))])
 def test_damage_in_transit_blames_nobody_unless_it_persists(job, way, times, counted):
     left = iter(range(times))
-    setattr(job, way, lambda index, boxes: damaged(boxes) if index == 4 and next(left, None) is not None else boxes)
+    setattr(
+        job,
+        way,
+        lambda index, encrypted_shares: damaged(encrypted_shares) if index == 4 and next(left, None) is not None else encrypted_shares,
+    )
     finish(job, range(5))
     job.assert_opened(counted)
     assert not any(job.bottle.engine.state.closed.participants[index].rejections for index in counted)
@@ -280,7 +284,7 @@ def test_an_upload_with_other_exponents_is_not_unmasked(job):
 
 
 def test_a_weak_key_is_not_passed_on(job):
-    offer = job.members.offer(0, job.protocol.context).model_copy(update={"box": "00" * 32})
+    offer = job.members.offer(0, job.protocol.context).model_copy(update={"encryption": "00" * 32})
     offer = offer.model_copy(update={"signature": sign(job.members.keys[0], offer.text(job.protocol.context))})
     assert job.answer(0, SumAnswer(offer=offer)).reason == "header: it has a weak key"
 
@@ -334,7 +338,7 @@ def leave(job, indexes):
         job.bottle.reply(lambda ticket, index=index: msg.LeaveJob(f"s{index}.1", ticket, "left"))
 
 
-def test_the_sums_of_cells_add_up(bottle):
+def test_the_sums_of_groups_add_up(bottle):
     job = Masked(bottle, replicas=40)
     job.work_until(SumStep.UPLOAD, range(40))
     assert [(list(part.cohort.by_index), part.cohort.threshold) for part in job.protocol.sum.parts] == [
@@ -345,7 +349,7 @@ def test_the_sums_of_cells_add_up(bottle):
     job.assert_opened(range(3, 40))
 
 
-def test_a_cell_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
+def test_a_group_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
     job = Masked(bottle, replicas=66, percent=60)
     job.work_until(SumStep.UPLOAD, range(66))
     leave(job, range(0, 33, 3))
@@ -362,7 +366,7 @@ def test_a_round_asks_the_workers_that_it_would_ask_without_masks(bottle, replic
 
 @pytest.mark.parametrize("step", [None, SumStep.SHARE, SumStep.UPLOAD])
 @pytest.mark.parametrize(("lost", "counted"), [(1, slice(1, 4)), (2, slice(4, 8))])
-def test_the_next_cell_replaces_one_that_has_lost_too_many(bottle, step, lost, counted):
+def test_the_next_group_replaces_one_that_has_lost_too_many(bottle, step, lost, counted):
     job, order = Masked(bottle, replicas=12, quorum={"percent": 75, "workersPerRound": 4}), list(shuffled_indexes(0, 1, 12))
     if step is not None:
         job.work_until(step, range(12))
@@ -425,9 +429,9 @@ def test_a_member_that_leaves_each_sum_is_not_asked_a_third_time(job):
     job.assert_opened(range(4))
 
 
-def test_missing_boxes_are_not_passed_on(job):
+def test_missing_encrypted_shares_are_not_passed_on(job):
     job.work_until(SumStep.SHARE, range(5))
-    job.answer(4, SumAnswer(boxes={}))
+    job.answer(4, SumAnswer(encrypted_shares={}))
     finish(job, range(5))
     job.assert_opened(range(5))
 

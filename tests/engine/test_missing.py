@@ -1,4 +1,4 @@
-"""A site's trouble pauses only that site, and the engine says who is missing."""
+"""A problem at a site pauses only that site, and the engine says who is missing."""
 
 import pytest
 

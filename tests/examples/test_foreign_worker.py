@@ -149,7 +149,7 @@ def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, t
 
 
 @pytest.mark.long
-def test_a_ruby_worker_draws_the_same_cells(ruby, spawn, tmp_path):
+def test_a_ruby_worker_draws_the_same_groups(ruby, spawn, tmp_path):
     more = "  security: {secureAggregation: {mode: required}}\n"
     run_dir = train_together(ruby, spawn, tmp_path, 6, more, per_round=3)
     updates = (run_dir / "updates.csv").read_text().splitlines()[1:]

@@ -22,11 +22,11 @@ def compared(done):
 
 
 @pytest.mark.long
-def test_the_report_shows_the_cell_of_who_pulls_the_other_way(runs):
+def test_the_report_shows_the_group_of_who_pulls_the_other_way(runs):
     masked = {"spec.security.secureAggregation.mode": "required", "spec.workers.replicas": 34}
     done = runs.run(ODD | masked | {"spec.aggregation.compareUpdates": "true", "spec.quorum.roundTimeoutSeconds": 300}, limit=600)
     odd = 5 * np.average([-10] + [1] * 16, weights=range(101, 134, 2))
-    assert {row[0]: float(row[1]) for row in compared(done).rows} == pytest.approx({"cell 0": 5, "cell 1": odd}, rel=0.01)
+    assert {row[0]: float(row[1]) for row in compared(done).rows} == pytest.approx({"group 0": 5, "group 1": odd}, rel=0.01)
 
 
 def test_the_report_shows_who_pulls_the_other_way(runs):
@@ -45,5 +45,5 @@ def test_an_update_is_clipped_before_it_is_masked(runs):
     assert done.exit_code == 0, done.stderr
     step = np.average([1, -6 / 5, 1], weights=[100, 101, 102])
     assert load_file(done.run_dir / "model.safetensors")["w"] == pytest.approx([2 * 3 * step, 2 * 4 * step], rel=1e-4)
-    assert {row[0]: float(row[1]) for row in compared(done).rows} == pytest.approx({"cell 0": 5 * step}, rel=0.01)
+    assert {row[0]: float(row[1]) for row in compared(done).rows} == pytest.approx({"group 0": 5 * step}, rel=0.01)
     assert ["update_clipped" in done.log(f"worker-{index}") for index in range(3)] == [False, True, False]

@@ -139,7 +139,7 @@ def study(tmp_path):
     stop_coordinator(made.coordinator)
 
 
-def test_nobody_else_gets_the_place_of_a_site(study):
+def test_nobody_else_gets_the_slot_of_a_site(study):
     stranger = study.worker("bank", 1, key="hospital")
     assert stranger.wait(timeout=60) == 2
     assert "the job does not let bank take part as worker 1" in stranger.stderr.read()
@@ -218,7 +218,7 @@ def test_sites_find_their_job_and_keep_its_model_also_with_a_clock_that_is_ten_m
         model = (folder / "model.safetensors").read_bytes()
         assert model == (tmp_path / "run/model.safetensors").read_bytes()
         assert report["model"] == {"file": "model.safetensors", "bytes": len(model), "sha256": hashlib.sha256(model).hexdigest()}
-        assert {line["place"] for line in report["updates"]} == {index}, "a site learns nothing of the others"
+        assert {line["index"] for line in report["updates"]} == {index}, "a site learns nothing of the others"
         assert report["rounds"] == 3
     for site in sites:
         assert site.poll() is None, "it waits for the next job"

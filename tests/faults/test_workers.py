@@ -79,7 +79,7 @@ def test_a_task_that_fails_on_all_workers_ends_the_job_by_its_line(runs):
     assert done.summary["worker_restarts"] == 0
 
 
-def test_a_worker_without_samples_costs_only_its_place(runs):
+def test_a_worker_without_samples_costs_only_its_slot(runs):
     done = runs.run({"spec.task.entrypoint": "drift_task:Scarce", "spec.quorum.percent": 60})
     assert done.exit_code == 0, done.stderr
     assert done.summary["workers_left_out"] == ["worker-1"]

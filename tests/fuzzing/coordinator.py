@@ -107,7 +107,7 @@ class FuzzingCoordinator:
         self.seen = Observations(self.sites)
         self._rates = {kind: _RATES[kind] for kind in generator.sample(sorted(_RATES), generator.randint(0, 4))}
         masking = {"format": SUM_FORMAT, "min_epochs": 0.5, "max_epochs": 1.0, "minimum_cohort": 3, "colluding": 1}
-        terms = {"replicas": count, "seed": 0, "parameters": {"rate": "0.1"}, "grid": ENCODING, "masking": masking}
+        terms = {"replicas": count, "seed": 0, "parameters": {"rate": "0.1"}, "encoding": ENCODING, "masking": masking}
         self._welcome = Welcome(session="", run_id="run", index=0, heartbeat_seconds=5, **terms).to_wire()
         self._lie = self._draw_lie()
         self._given, self._answers, self._sessions = defaultdict(list), {}, defaultdict(int)
@@ -232,14 +232,23 @@ class FuzzingCoordinator:
             return task | {"sum": {"step": name, "cohort": cohort, **more}}
 
         sent = self._ask(members, lambda _: step("share", holders={"train_loss": members}))
-        boxes = {to: {str(i): one["boxes"][str(to)] for i, one in sent.items() if str(to) in one.get("boxes", ())} for to in members}
-        uploaded = [index for index, answer in self._ask(members, lambda to: step("upload", boxes=boxes[to])).items() if "cohort" in answer]
+        encrypted_shares = {
+            to: {str(i): one["encrypted_shares"][str(to)] for i, one in sent.items() if str(to) in one.get("encrypted_shares", ())}
+            for to in members
+        }
+        uploaded = [
+            index
+            for index, answer in self._ask(members, lambda to: step("upload", encrypted_shares=encrypted_shares[to])).items()
+            if "cohort" in answer
+        ]
         for _ in range(1 + self._does("split the members")):
             counted = uploaded if self.random.random() < 0.5 else self._without_one(uploaded)
             counted = self.random.sample(counted, self.random.randint(0, len(counted))) if self._does("split the members") else counted
             agreed = self._ask(members, lambda _, counted=counted: step("agree", counted=counted))
             signatures = {str(index): answer["signature"] for index, answer in agreed.items() if "signature" in answer}
-            self._ask(members, lambda to, c=counted, s=signatures: step("open", counted=c, signatures=s, boxes=boxes[to]))
+            self._ask(
+                members, lambda to, c=counted, s=signatures: step("open", counted=c, signatures=s, encrypted_shares=encrypted_shares[to])
+            )
 
     def play(self):
         number = model = 0

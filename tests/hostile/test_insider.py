@@ -63,15 +63,15 @@ def finish(workers):
 @pytest.mark.parametrize(
     "claims",
     [
-        pytest.param({"index": 1, "name": "worker-1"}, id="another place"),
+        pytest.param({"index": 1, "name": "worker-1"}, id="another slot"),
         pytest.param({"index": 1}, id="another index"),
         pytest.param({"name": "worker-1"}, id="another name"),
-        pytest.param({"attempt": 2}, id="a later attempt of its own place"),
-        pytest.param({"index": 1, "name": "worker-1", "attempt": 99}, id="a later attempt of another place"),
+        pytest.param({"attempt": 2}, id="a later attempt of its own slot"),
+        pytest.param({"index": 1, "name": "worker-1", "attempt": 99}, id="a later attempt of another slot"),
         pytest.param({"index": 1, "name": "worker-1", "token": token_of(0).replace("worker-0", "worker-1")}, id="a token made over"),
     ],
 )
-def test_nobody_takes_a_place_that_is_not_its_own(start, claims):
+def test_nobody_takes_a_slot_that_is_not_its_own(start, claims):
     coordinator = start()
     assert refused(coordinator, **claims).startswith("unauthorized")
     assert coordinator.progress()["registered"] == 0
@@ -94,7 +94,7 @@ def test_nobody_is_locked_out_over_a_restart(start):
     assert {worker.rpc.fedcore.status(worker.session)["registered"] for worker in honest} == {3}
 
 
-def test_no_place_outvotes_the_others_by_its_samples(start):
+def test_no_slot_outvotes_the_others_by_its_samples(start):
     coordinator = start(JOB.replace("replicas: 3", "replicas: 3, maxSamples: 1000"))
     for claim in ("samples", "eval_samples"):
         assert "maxSamples" in refused(coordinator, **{claim: 2**29 - 1})
@@ -107,7 +107,7 @@ def test_no_place_outvotes_the_others_by_its_samples(start):
     assert attacker.submit(1, base, answer["upload"], samples=1001)["reason"].startswith("samples")
 
 
-def test_no_place_keeps_the_others_out_by_its_fingerprint(start):
+def test_no_slot_keeps_the_others_out_by_its_fingerprint(start):
     coordinator = start()
     Worker(coordinator, 0).register(fingerprint="made up")
     honest = [Worker(coordinator, index) for index in (1, 2)]
@@ -131,7 +131,7 @@ def test_refused_first_weights_send_the_next_worker_to_make_them(start):
     finish(honest)
 
 
-def test_no_place_holds_all_upload_slots(start):
+def test_no_slot_holds_all_upload_slots(start):
     """It registers again for each upload. Each ends the one before, so that the others' slots stay free."""
     coordinator = start()
     attacker, *honest = (Worker(coordinator, index).register() for index in range(3))

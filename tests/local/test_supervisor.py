@@ -90,7 +90,7 @@ def test_a_worker_over_budget_is_gone_and_the_coordinator_told():
     assert made.worker_restarts == 0
 
 
-def test_a_worker_that_cannot_work_costs_only_its_place():
+def test_a_worker_that_cannot_work_costs_only_its_slot():
     made = supervisor()
     (told,) = of(WriteJobInput, made.handle(Exited("worker-0", 2, "invalid", "no samples"), 5))
     assert (told.gone, told.cause.reason) == ((0,), EndReason.NON_RETRYABLE_EXIT)

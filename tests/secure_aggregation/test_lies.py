@@ -24,9 +24,9 @@ def members():
 def masking(members):
     """Members that have masked their updates."""
     members.list = members.cohort()
-    members.boxes = members.exchange(members.list)
-    for index, boxes in members.boxes.items():
-        members.all[index].masks(boxes)
+    members.encrypted_shares = members.exchange(members.list)
+    for index, encrypted_shares in members.encrypted_shares.items():
+        members.all[index].masks(encrypted_shares)
     return members
 
 
@@ -40,11 +40,11 @@ def refuses(lie, call, *arguments):
 def test_both_shares_of_one_member(masking):
     """With its own mask and those that it has in common with others, its update would lie open."""
     signatures = masking.agree([0, 1, 2, 3, 4], range(5))
-    shares = masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.boxes[0])
+    shares = masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.encrypted_shares[0])
     masking.restart(0)
     refuses(Violation.SECOND_SUM, masking.all[0].agree, [0, 1, 2, 3])
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, [0, 1, 2, 3], signatures, masking.boxes[0])
-    assert masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.boxes[0]) == shares
+    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, [0, 1, 2, 3], signatures, masking.encrypted_shares[0])
+    assert masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.encrypted_shares[0]) == shares
 
 
 def test_two_lists_of_members_for_one_round(members):
@@ -67,8 +67,8 @@ def test_two_sums_of_one_round(masking):
 def test_too_small_a_list():
     two = Members(2)
     refuses(Violation.SMALL_COHORT, two.all[0].share, two.cohort())
-    places = Members(6, organisations=2)  # three places of one organization are no three organizations
-    refuses(Violation.SMALL_COHORT, places.all[0].share, places.cohort())
+    slots = Members(6, organisations=2)  # three slots of one organization are no three organizations
+    refuses(Violation.SMALL_COHORT, slots.all[0].share, slots.cohort())
     members = Members(7)
     refuses(
         Violation.SMALL_COHORT, members.all[0].share, members.cohort(indexes=range(4))
@@ -119,18 +119,18 @@ def test_another_base_for_one_worker(members):
 def test_another_list_for_one_worker(members):
     offers = members.offers(context())
     complete, shorter = (make_cohort(context(), some, members.trust) for some in (offers, offers[:4]))
-    boxes = {index: members.all[index].share(complete)[0] for index in range(1, 5)}
+    encrypted_shares = {index: members.all[index].share(complete)[0] for index in range(1, 5)}
     members.all[0].share(shorter)
     with pytest.raises(InvalidSharesError, match="worker-1, worker-2, worker-3"):
-        members.all[0].masks({index: sent[0] for index, sent in boxes.items()})
+        members.all[0].masks({index: sent[0] for index, sent in encrypted_shares.items()})
 
 
 def test_a_sum_on_which_too_few_agree(masking):
     counted = [0, 1, 2, 3, 4]
     signatures = masking.agree(counted, range(3))
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures, masking.boxes[0])
+    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures, masking.encrypted_shares[0])
     others = masking.agree([0, 1, 2, 3], [3, 4])
-    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures | others, masking.boxes[0])
+    refuses(Violation.UNSIGNED_SUM, masking.all[0].open, counted, signatures | others, masking.encrypted_shares[0])
 
 
 def test_an_update_without_masks(members):
@@ -138,11 +138,11 @@ def test_an_update_without_masks(members):
     refuses(Violation.CLEAR_UPLOAD, members.all[0].refuse_clear, 1)
 
 
-def test_a_member_of_another_cell():
-    """A coordinator that could choose the cells would put a worker among those that help it."""
+def test_a_member_of_another_group():
+    """A coordinator that could choose the groups would put a worker among those that help it."""
     members = Members(40)
     chosen = members.cohort(indexes=[0, 1, *range(2, 38, 2)]).model_copy(update={"threshold": 11})
-    refuses(Violation.OTHER_CELL, members.all[0].share, chosen)
+    refuses(Violation.OTHER_GROUP, members.all[0].share, chosen)
 
 
 def test_another_draw_after_a_restart():
@@ -150,7 +150,7 @@ def test_another_draw_after_a_restart():
     members.offers(context())
     members.trust = replace(members.trust, draw=(4, 1))
     members.restart(0)
-    refuses(Violation.OTHER_CELL, members.offers, context(), [0])
+    refuses(Violation.OTHER_GROUP, members.offers, context(), [0])
 
 
 def mask_loss(member, holders):
@@ -212,12 +212,12 @@ def test_members_invented_in_the_slots_of_the_organizer(members):
 
 def test_a_member_that_tells_others_different_exponents(members):
     cohort = members.cohort()
-    boxes = members.exchange(cohort)
+    encrypted_shares = members.exchange(cohort)
     members.states[3] = members.states[3].model_copy(update={"exponents": (400, -8)})
     members.restart(3)
     with pytest.raises(InvalidSharesError, match=r"from worker-3$"):
-        members.all[0].masks(boxes[0] | {3: members.all[3].share(cohort)[0][0]})
-    assert members.all[1].masks(boxes[1])[0] == AGREED
+        members.all[0].masks(encrypted_shares[0] | {3: members.all[3].share(cohort)[0][0]})
+    assert members.all[1].masks(encrypted_shares[1])[0] == AGREED
 
 
 def test_the_history_outlives_the_process_and_a_line_that_was_cut_short(tmp_path):

@@ -53,7 +53,7 @@ def test_a_changed_or_repeated_answer_is_refused(hospital, offer):
         read_offers(HUB.public, asking(hospital), answer)
 
 
-def test_the_token_that_asks_for_jobs_takes_no_place_and_the_other_way_round(hospital, offer):
+def test_the_token_that_asks_for_jobs_takes_no_slot_and_the_other_way_round(hospital, offer):
     site = Site(name="hospital", indexes="0", public_key=public_text(hospital))
     assert HUB.identify(asking(hospital), [site]) is None
     place = prove(hospital, "hospital", 0, 1, HUB.challenge("why").nonce, HUB.public)

@@ -1,4 +1,4 @@
-"""What a site does, shows and reveals when it has trouble of its own."""
+"""What a site does, shows and reveals when it has a problem of its own."""
 
 import errno
 import json

@@ -158,7 +158,7 @@ def test_the_audit_log_has_what_was_sent_and_refused(guard, tmp_path):
     strict.record("sent", body=memoryview(b"abc"), round=1)
     lines = [json.loads(line) for line in (tmp_path / "audit.jsonl").read_text().splitlines()]
     assert [line["event"] for line in lines] == ["registered", "refused", "sent"]
-    assert {(line["job"], line["place"]) for line in lines} == {("study-1", 3)}
+    assert {(line["job"], line["index"]) for line in lines} == {("study-1", 3)}
     assert lines[1]["problem"] == "6 epochs in one round, at most 5 are allowed"
     assert lines[2]["sha256"] == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
 

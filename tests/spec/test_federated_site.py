@@ -47,7 +47,7 @@ def spec(*sites, **more):
 SITES = {"name": "a", "indexes": "1,9"}, {"name": "b", "indexes": "3", "maxSamples": 70}
 
 
-def test_places_and_samples_of_sites():
+def test_slots_and_samples_of_sites():
     workers = spec(*SITES).workers
     assert (workers.site_slots, workers.own_slots) == ({1, 3}, (0, 2))
     assert [workers.sample_limit(index) for index in range(4)] == [50, 50, 50, 70]

@@ -458,10 +458,10 @@ def with_sites(*places, **changes):
 
 def test_three_sites_have_masks_unless_the_job_says_off():
     spec = parse(with_sites("0", "1", "2")).spec
-    assert (spec.grid.width, [cell.threshold for cell in spec.groups(1)]) == (40, [7]), "the five of the organizer may collude as one"
+    assert (spec.encoding.width, [group.threshold for group in spec.groups(1)]) == (40, [7]), "the five of the organizer may collude as one"
     for places in (["0"], ["0", "1", "2"]):
         spec = parse(with_sites(*places, security={"secureAggregation": {"mode": "off"}})).spec
-        assert (spec.masking, spec.grid) == (None, None)
+        assert (spec.masking, spec.encoding) == (None, None)
 
 
 @pytest.mark.parametrize(

@@ -18,10 +18,10 @@ def context(round_number=1, *, base="ab" * 32, terms="ef" * 32):
     return SumContext(run="run", round=round_number, base=base, terms=terms)
 
 
-def secure_welcome(grid=(), **terms):
+def secure_welcome(encoding=(), **terms):
     """Return the members of a welcome that turn on secure aggregation."""
     masking = {"format": SUM_FORMAT, "min_epochs": 0.5, "max_epochs": 1.0, "minimum_cohort": 3, "colluding": 1}
-    return {"replicas": 3, "grid": {"width": 40, "exact_bytes": 0, **dict(grid)}, "masking": masking | terms}
+    return {"replicas": 3, "encoding": {"width": 40, "exact_bytes": 0, **dict(encoding)}, "masking": masking | terms}
 
 
 def exponents_of(index):
@@ -63,9 +63,9 @@ class Members:
         return make_cohort(what, self.offers(what, indexes), self.trust)
 
     def exchange(self, cohort):
-        """Return the boxes for each member, by the index of the sender."""
+        """Return the encrypted shares for each member, by the index of the sender."""
         sent = {one.index: self.all[one.index].share(cohort)[0] for one in cohort.members}
-        return {to: {sender: boxes[to] for sender, boxes in sent.items() if sender != to} for to in sent}
+        return {to: {sender: encrypted_shares[to] for sender, encrypted_shares in sent.items() if sender != to} for to in sent}
 
     def agree(self, counted, indexes):
         return {index: self.all[index].agree(counted) for index in indexes}
@@ -77,20 +77,22 @@ def make_cohort(what, offers, trust):
     )
 
 
-def open_sum(members, counted, signatures, boxes, openers):
-    return {index: members.all[index].open(counted, signatures, boxes[index]) for index in openers}
+def open_sum(members, counted, signatures, encrypted_shares, openers):
+    return {index: members.all[index].open(counted, signatures, encrypted_shares[index]) for index in openers}
 
 
-def masked(member, boxes, words, width=40):
+def masked(member, encrypted_shares, words, width=40):
     """Return the agreed exponents and the masked words."""
-    words, (exponents, masks) = words.copy(), member.masks(boxes)
+    words, (exponents, masks) = words.copy(), member.masks(encrypted_shares)
     masks.apply(words, width)
     return exponents, words
 
 
-def add_up(members, cohort, boxes, uploads, openers, width=40):
+def add_up(members, cohort, encrypted_shares, uploads, openers, width=40):
     """Return the sum of masked updates, by index, after it was opened."""
     total = np.sum(list(uploads.values()), axis=0, dtype=np.uint64)
     signatures = members.agree(uploads.keys(), openers)
-    recover_masks(cohort, uploads.keys(), open_sum(members, uploads.keys(), signatures, boxes, openers), AGREED).apply(total, width)
+    recover_masks(cohort, uploads.keys(), open_sum(members, uploads.keys(), signatures, encrypted_shares, openers), AGREED).apply(
+        total, width
+    )
     return total

@@ -30,7 +30,7 @@ WELCOME = Welcome(
     seed=0,
     heartbeat_seconds=5,
     parameters={"rate": "0.1"},
-    grid={"exact_bytes": 80},
+    encoding={"exact_bytes": 80},
     masking={"format": SUM_FORMAT, "entrypoint": "task:task", "min_epochs": 0.5, "max_epochs": 1, "minimum_cohort": 3, "colluding": 1},
 )
 
@@ -49,7 +49,7 @@ def make_vectors():
     files = [WeightsFile.encode(model(step)) for step in range(MEMBERS + 1)]
     base, *trained = (ModelBytes(file.layout, file.body) for file in files)
     samples = [10 * index + 7 for index in range(MEMBERS)]
-    updates = [SecureCodec(WELCOME.grid).encode(Update(one, base, count)) for one, count in zip(trained, samples, strict=True)]
+    updates = [SecureCodec(WELCOME.encoding).encode(Update(one, base, count)) for one, count in zip(trained, samples, strict=True)]
     context = SumContext(run=WELCOME.run_id, round=7, base=hashlib.sha256(base.body).hexdigest(), terms=WELCOME.signed_terms)
     keys = [Ed25519PrivateKey.from_private_bytes(bytes([index + 1]) * 32) for index in range(MEMBERS)]
     roots = [bytes([index + 17]) * 32 for index in range(MEMBERS)]
@@ -57,9 +57,11 @@ def make_vectors():
     offers = [member.offer(context, root, update.exponents) for member, root, update in zip(members, roots, updates, strict=True)]
     threshold = unmasking_threshold(MEMBERS, [offer.signer for offer in offers], 1)
     cohort = SumCohort(context=context, threshold=threshold, members=tuple(offers))
-    sent, boxes_signatures = zip(*(member.share(cohort) for member in members), strict=True)
+    sent, shares_signatures = zip(*(member.share(cohort) for member in members), strict=True)
     counted, name = [0, 1, 2], "metrics.accuracy"
-    received = [{other: boxes[index] for other, boxes in enumerate(sent) if other != index} for index in range(MEMBERS)]
+    received = [
+        {other: encrypted_shares[index] for other, encrypted_shares in enumerate(sent) if other != index} for index in range(MEMBERS)
+    ]
     agreed = members[0].masks(received[0])[0]
     signatures = {index: members[index].agree(counted) for index in counted}
     return {
@@ -74,8 +76,8 @@ def make_vectors():
         "offers": [offer.model_dump(exclude={"code"}) for offer in offers],
         "threshold": threshold,
         "cohort": cohort.digest,
-        "boxes": sent,
-        "boxes_signatures": boxes_signatures,
+        "encrypted_shares": sent,
+        "shares_signatures": shares_signatures,
         "metric": {
             "name": name,
             "values": [index / 4 for index in counted],

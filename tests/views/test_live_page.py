@@ -53,7 +53,7 @@ def test_content_has_the_words_of_the_terminal(engine):
         ["worker-1", "◐", "training", "cyan", "3.00 s · 1.00 epochs", ""],
         ["worker-2", "✕", "lost", "red", "", "killed (exit 137), restart 1 of 3 in 10 s"],
     ]
-    assert shown["troubles"] == ["worker-2 is missing: killed (exit 137), restart 1 of 3 in 10 s"]
+    assert shown["problems"] == ["worker-2 is missing: killed (exit 137), restart 1 of 3 in 10 s"]
     assert shown["messages"][0][1] == "worker-2 has ended: killed (exit 137), restart 1 of 3 in 10 s"
     assert [(one["name"], one["value"]) for one in shown["metrics"]] == [("accuracy", "0.912"), ("loss", "0.500"), ("zeal", "3.000")]
 

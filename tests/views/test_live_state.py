@@ -117,13 +117,13 @@ def test_a_worker_may_be_removed_in_an_open_round(board):
     assert set(board.workers) == {"worker-0", "worker-1"}
 
 
-def test_troubles_name_the_cause_of_each(board):
+def test_problems_name_the_cause_of_each(board):
     open_round(board, 0, 1)
     accept(board, 1, 1, "worker-0", trip=1.0)
     feed(board, 1, "worker_exited", worker="worker-2", exit_code=137, restart=1, of=3)
     close(board, 2, 1)
     feed(board, 4, "update", round=1, worker="worker-1", result="stale", round_trip_s=4.0)
-    assert list(board.troubles(START)) == [
+    assert list(board.problems(START)) == [
         "worker-1 was late in round 1: a task takes it 4.0 s, and the round closed after 1.5 s",
         "worker-2 is missing: killed (exit 137), restart 1 of 3",
     ]
@@ -131,4 +131,4 @@ def test_troubles_name_the_cause_of_each(board):
     for worker in board.workers:
         accept(board, 6, 2, worker)
     close(board, 7, 2)
-    assert list(board.troubles(START)) == []
+    assert list(board.problems(START)) == []

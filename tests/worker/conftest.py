@@ -169,7 +169,7 @@ class ScriptedCoordinator:
         self.heartbeat_seconds = 0.3
         self.parameters = {}
         self.transport = {}
-        """What the answer to a registration says of a grid and of masks."""
+        """What the answer to a registration says of an encoding and of masks."""
         self.weights = safetensors.numpy.save({"w": np.zeros(4, np.float32)})
         self.server = None
 

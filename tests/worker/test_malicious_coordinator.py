@@ -42,7 +42,7 @@ def test_an_init_order_cannot_make_the_worker_train(secure, start):
 @pytest.mark.parametrize(
     "change",
     [
-        {"grid": {"width": 32, "exact_bytes": 0}},
+        {"encoding": {"width": 32, "exact_bytes": 0}},
         {"masking": secure_welcome(min_epochs=0.0)["masking"]},
         {"clip_norm": 1e-9},
         {"parameters": {"rate": "0"}},
@@ -70,10 +70,10 @@ def test_two_updates_never_get_the_same_masks(secure, start):
     context = SumContext(run="run", round=1, base=secure.base_id, terms=Welcome.model_validate(secure.welcome).signed_terms)
     others = Members(3)
     cohort = make_cohort(context, [offer, *(others.all[index].offer(context, bytes([index]) * 32, [4]) for index in (1, 2))], others.trust)
-    boxes = {str(index): others.all[index].share(cohort)[0][0] for index in (1, 2)}
+    encrypted_shares = {str(index): others.all[index].share(cohort)[0][0] for index in (1, 2)}
 
     def step(name):
-        return {**order, "kind": "sum", "sum": {"step": name, "cohort": to_struct(cohort), "boxes": boxes}}
+        return {**order, "kind": "sum", "sum": {"step": name, "cohort": to_struct(cohort), "encrypted_shares": encrypted_shares}}
 
     secure.uploads.append((422, {"result": "rejected"}, {}))
     secure.add_tasks(step("share"), step("upload"), order)
@@ -101,7 +101,7 @@ def test_simulated_clients_do_not_bypass_secure_aggregation(secure, start):
 
 @pytest.mark.parametrize(("limit", "reason"), [({"max_change": 16.0}, "out_of_range"), ({"max_norm": 5.0}, "norm")])
 def test_a_rejection_reveals_no_value(secure, start, limit, reason):
-    secure.transport["grid"] |= limit
+    secure.transport["encoding"] |= limit
     secure.add_tasks(secure.train(1))
     secure.stop_worker()
     start(secure.url, "Distinctive").end()

@@ -13,7 +13,7 @@ from support.masked_sums import Members, secure_welcome
 
 
 def test_update_beyond_the_limit_stays_at_the_worker(server, start):
-    server.transport = secure_welcome(grid={"max_change": 0.5})
+    server.transport = secure_welcome(encoding={"max_change": 0.5})
     server.submits.append({"result": "rejected", "reason": "out_of_range"})
     server.add_tasks(server.train(1))
     server.stop_worker()
@@ -25,7 +25,7 @@ def test_update_beyond_the_limit_stays_at_the_worker(server, start):
 
 
 def test_a_coordinator_with_an_older_format_is_refused(server, start):
-    server.transport = {"grid": {"width": 40, "exponent": -14, "max_change": 16.0}, "masking": {"minimum_cohort": 3, "colluding": 1}}
+    server.transport = {"encoding": {"width": 40, "exponent": -14, "max_change": 16.0}, "masking": {"minimum_cohort": 3, "colluding": 1}}
     ended = start(server.url).end()
     assert ended.exit_code == 2
     assert ended.message == "the coordinator has version 1 of secure aggregation, and this worker version 2; upgrade the coordinator"

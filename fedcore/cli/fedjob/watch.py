@@ -57,7 +57,7 @@ def watch(http: Http, namespace: str, name: str, options: WatchOptions) -> int:
         snapshot.replicas,
         snapshot.quorum,
         evaluators=snapshot.evaluators,
-        place=f"{http.context}/{snapshot.namespace}",
+        subtitle=f"{http.context}/{snapshot.namespace}",
         registered=WorkerState.READY,
         color=options.color,
         log_format=options.log_format,

@@ -83,9 +83,9 @@ def refused(code, message, kind=""):
 )
 def test_what_keeps_a_job_from_being_read(api, answer, code, words):
     api.answers[JOB] = answer
-    with pytest.raises(CommandError, match=re.escape(words)) as trouble:
+    with pytest.raises(CommandError, match=re.escape(words)) as raised:
         JobSource(api.http, "ns", "mnist").read()
-    assert trouble.value.exit_code == code
+    assert raised.value.exit_code == code
 
 
 def test_a_proxy_that_is_gone_is_an_error_in_words(tmp_path):
@@ -164,6 +164,6 @@ def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):
 )
 def test_no_log_is_an_error_that_says_what_there_is(api, pods, options, words):
     api.answers |= {JOB: (200, running()), PODS: (200, {"items": pods})}
-    with pytest.raises(CommandError, match=re.escape(words)) as trouble:
+    with pytest.raises(CommandError, match=re.escape(words)) as raised:
         logs(api.http, "ns", "mnist", LogsOptions(**options))
-    assert trouble.value.exit_code == 2
+    assert raised.value.exit_code == 2

@@ -99,7 +99,7 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             all_pods(), running_status(**SCALED_DOWN), {"workers.replicas": 3}, ["UpdateJobInput", "delete worker-3-1"], id="scale down"
         ),
         pytest.param(
-            all_pods(w2=None, w3=None), running_status(workers={"started": "0-1"}), SITE, ["UpdateJobInput"], id="places of a site"
+            all_pods(w2=None, w3=None), running_status(workers={"started": "0-1"}), SITE, ["UpdateJobInput"], id="slots of a site"
         ),
         pytest.param(all_pods(c=make_pod()), running_status(), {}, ["UpdateJobInput"], id="job input out of date"),
         pytest.param(all_pods(c=make_pod(deletion_deadline=later(9))), running_status(), {}, [], id="coordinator is being deleted"),

@@ -40,7 +40,7 @@ def test_count_workers():
     ("progress", "poll", "ready"),
     [
         pytest.param({}, make_poll(sites=[2]), 3, id="one has come"),
-        pytest.param({}, make_poll(sites=[0, 2, 3]), 4, id="places of others do not count"),
+        pytest.param({}, make_poll(sites=[0, 2, 3]), 4, id="slots of others do not count"),
         pytest.param({"sites": "2-3", "observedTime": ago(25)}, None, 4, id="the operator has restarted"),
         pytest.param({"sites": "2-3", "observedTime": ago(35)}, None, 2, id="the coordinator is silent"),
     ],
