@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from fedcore.aggregation.fedavg import FedAvg
+from fedcore.aggregation.fedavg import WeightedMean
 from fedcore.aggregation.server_optimizers import FEDADAGRAD, FEDADAM, FEDAVGM, FEDYOGI
 from fedcore.aggregation.trimmed_mean import TrimmedMean
 
@@ -112,7 +112,7 @@ class RoundAggregation(Protocol):
 
 
 SERVER_OPTIMIZERS = {optimizer.name: optimizer for optimizer in (FEDAVGM, FEDADAGRAD, FEDADAM, FEDYOGI)}
-RULES = {rule.name: rule for rule in (FedAvg(), TrimmedMean())}
+RULES = {rule.name: rule for rule in (WeightedMean(), TrimmedMean())}
 """The algorithms that ``aggregation.serverOptimizer`` can follow."""
 ALGORITHMS: dict[str, Algorithm] = {"fedavg": RULES["fedavg"], **SERVER_OPTIMIZERS, **RULES}
 """All algorithms, by name."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedcore.tensors.validation import Checked
 
 
-class FedAvg:
+class WeightedMean:
     """The algorithm ``fedavg``. It has no parameters and no state."""
 
     name = "fedavg"

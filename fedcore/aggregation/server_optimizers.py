@@ -1,7 +1,7 @@
 """Server optimizers, which use the delta between the mean of the updates and the global model as a pseudo-gradient.
 
 Their state, one or two numbers for each trained value, is stored with each checkpoint, so restarts do not affect the result. Tensors that
-are not trained, such as the statistics of a BatchNorm, get the mean as with `FedAvg`.
+are not trained, such as the statistics of a BatchNorm, get the mean as with `WeightedMean`.
 
 References
 ----------
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from fedcore.aggregation.exact_mean import Workspace
-from fedcore.aggregation.fedavg import FedAvg
+from fedcore.aggregation.fedavg import WeightedMean
 from fedcore.tensors.dtypes import DTYPES, dtype_of
 from fedcore.tensors.errors import InvalidResultError
 from fedcore.tensors.model_file import VersionWriter
@@ -87,7 +87,7 @@ def _adaptive_step(gradient: NDArray[Any], state: NDArray[Any], values: Mapping[
     return change
 
 
-class ServerOptimizer(FedAvg):
+class ServerOptimizer(WeightedMean):
     """An algorithm that takes a step towards the mean, or beyond it, instead of the mean itself.
 
     Parameters
@@ -98,20 +98,20 @@ class ServerOptimizer(FedAvg):
         See `Step`.
     defaults : mapping
         Its parameters with their default values.
-    rule : FedAvg, optional
+    rule : WeightedMean, optional
         Combines the updates into the point to step towards. By default, their weighted mean.
     """
 
     keeps_state = True
 
-    def __init__(self, name: str, step: Step, defaults: Mapping[str, float], rule: FedAvg | None = None) -> None:
+    def __init__(self, name: str, step: Step, defaults: Mapping[str, float], rule: WeightedMean | None = None) -> None:
         self.name = name
         self._step = step
         self._defaults = defaults
-        self._rule = rule or FedAvg()
+        self._rule = rule or WeightedMean()
         self.keeps_updates = self._rule.keeps_updates
 
-    def after(self, rule: FedAvg) -> ServerOptimizer:
+    def after(self, rule: WeightedMean) -> ServerOptimizer:
         """Return this optimizer, stepping towards the result of another rule."""
         return ServerOptimizer(self.name, self._step, self._defaults, rule)
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.aggregation.exact_mean import MeanPiece
-from fedcore.aggregation.fedavg import FedAvg
+from fedcore.aggregation.fedavg import WeightedMean
 from fedcore.protocol.capabilities import Capability, Option
 from fedcore.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.tensors.errors import NoUpdatesError
@@ -39,7 +39,7 @@ _DEFAULTS = {_TRIM: "0.2", _GROUP: "2"}
 _PIECE_VALUES = 2**16
 
 
-class TrimmedMean(FedAvg):
+class TrimmedMean(WeightedMean):
     """The algorithm ``trimmedmean``.
 
     Its parameter ``trim`` is the fraction of groups to drop at each end, and ``group`` the number of updates in a group.

@@ -33,7 +33,7 @@ class ExitReason(StrEnum):
     DISK_FULL = "disk_full"  # a file could not be written for lack of space
 
 
-class Cause(StrEnum):
+class PublicCause(StrEnum):
     """All that a worker that distrusts the coordinator tells it about a failure. The details are in the worker's own log."""
 
     POLICY = "the policy of its site does not allow what the job asks for"
@@ -78,12 +78,12 @@ class ExitStatus:
     """Whether the job ended for lack of a quorum."""
     detail: str = ""
     """Text of an error that the user's code raised. It may contain data, so only the worker's own log has it."""
-    cause: Cause | None = None
+    cause: PublicCause | None = None
 
     @property
     def fixed_message(self) -> str:
         """One of a few fixed sentences. Even the line at which a task has failed can depend on its data."""
-        return str(self.cause or (Cause.INVALID if self.reason is ExitReason.INVALID else Cause.FAILED))
+        return str(self.cause or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED))
 
     @property
     def exit_code(self) -> int:

@@ -12,7 +12,7 @@ from xxhash import xxh3_128_digest
 
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.metrics import read_evaluation, read_values, to_number
 from fedcore.client.state_dir import read_secret
 from fedcore.files.sync import write_atomically
@@ -145,11 +145,11 @@ class TaskRunner:
             batch_size = int(self._task.private_batch_size()) if trains and hasattr(self._task, "private_batch_size") else 0
         if not trains and not (eval_samples > 0 and hasattr(self._task, "evaluate")):
             message = "this worker only evaluates (workers.evaluators), but its task has no validation samples; see context.evaluate_only"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.NO_DATA))
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.NO_DATA))
         if trains and not 1 <= samples <= MAX_SAMPLES:
             message = f"the task's samples() returned {samples}; a worker needs 1 to {MAX_SAMPLES} training samples"
             if samples == 0:
-                raise EmptyClientError(ExitStatus(ExitReason.INVALID, message, cause=Cause.NO_DATA))
+                raise EmptyClientError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.NO_DATA))
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         plan, patients = welcome.privacy, None
         evaluate = "evaluate" if plan is None else "evaluate_records"
@@ -336,7 +336,7 @@ class TaskRunner:
             message = describe_error(error)
             if error.name in self._parameters:  # the name and value appear in the job, so the coordinator already knows them
                 message = f"spec.task.parameters.{error.name}: {self._parameters[error.name]!r} is not allowed ({message})"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, detail=str(error), cause=Cause.PARAMETER)) from error
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, detail=str(error), cause=PublicCause.PARAMETER)) from error
         except NotPrivateError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"differential privacy: {error}")) from error
         except WeightsMismatchError as error:

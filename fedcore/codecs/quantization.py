@@ -24,7 +24,7 @@ from fedcore.codecs.codec import Codec
 from fedcore.tensors.dtypes import DTYPES, DtypeKind, dtype_of, view_values
 from fedcore.tensors.errors import InvalidResultError
 from fedcore.tensors.model_file import VersionWriter
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -74,7 +74,7 @@ class _Piece:
 def _pieces(layout: Layout, kind: Compression) -> Iterator[_Piece]:
     for index, tensor in enumerate(layout.tensors):
         dtype = dtype_of(tensor)
-        packed = dtype.kind is DtypeKind.FLOAT and layout.role(tensor.name) is Role.TRAINED and (kind == "int8" or dtype.size > 2)
+        packed = dtype.kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED and (kind == "int8" or dtype.size > 2)
         for start in range(0, tensor.values, _PIECE_VALUES):
             yield _Piece(index, start, min(_PIECE_VALUES, tensor.values - start), dtype, packed)
 

@@ -35,10 +35,10 @@ from fedcore.protocol.messages import (
     SUM64_HEADER,
     FaultCode,
     Hello,
-    JobStatus,
     Message,
     NextReply,
     NextRequest,
+    StatusReply,
     SubmitReply,
     TaskKind,
     TaskOrder,
@@ -166,7 +166,7 @@ class Api:
                 return await self._ask(lambda ticket: msg.LeaveJob(session, ticket, reason[:512]), waiting)
             case "fedcore.status", [str(session)]:
                 self._require(session)
-                return JobStatus.model_validate(self._runtime.progress(), from_attributes=True).to_wire()
+                return StatusReply.model_validate(self._runtime.progress(), from_attributes=True).to_wire()
             case _:
                 raise RpcFaultError(FaultCode.BAD_REQUEST, f"invalid parameters for {method}; see system.methodHelp")
 

@@ -33,14 +33,14 @@ from fedcore.report.summary import summarize
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from fedcore.object_storage.manifest import Part
+    from fedcore.object_storage.manifest import ObjectPart
 
 CONCURRENT_REQUESTS = 4
 INTERACTIVE_RETRY_SECONDS = 5.0
 """How long a command retries a request while someone waits for it."""
 
 
-def download_file(bucket: Bucket, parts: Sequence[Part], path: Path) -> list[str]:
+def download_file(bucket: Bucket, parts: Sequence[ObjectPart], path: Path) -> list[str]:
     """Replace a file by the content of these parts, and return the URLs of those that are missing or damaged.
 
     A part of the wrong length becomes a line of null bytes, as on a damaged disk, so that the other lines of a log stay readable.
@@ -76,7 +76,7 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     generated = [run_dir / MODEL, run_dir / BEST_MODEL, *(run_dir / VERSIONS).glob("*.step")]
     for path in (*generated, *(run_dir / name for name in stored_files(run_dir) if name not in manifest.files)):
         path.unlink(missing_ok=True)
-    restored: dict[tuple[Part, ...], Path] = {}
+    restored: dict[tuple[ObjectPart, ...], Path] = {}
     damaged: dict[str, str] = {}
     for name, parts in sorted(manifest.files.items()):
         path = run_dir / name

@@ -41,7 +41,7 @@ _NAME = "|".join(
 _SCHEMA = 1
 
 
-class Part(NamedTuple):
+class ObjectPart(NamedTuple):
     """An object with a range of a file."""
 
     key: Annotated[str, Field(pattern=r"^\d+-\d+$")]
@@ -76,7 +76,7 @@ class Manifest(BaseModel):
     """Added to that job's own count of continuations, which starts at 0."""
     published: bool = False
     """Whether the results of this state exist under their plain names."""
-    files: dict[Annotated[str, Field(pattern=f"^({_NAME})$")], tuple[Part, ...]] = {}
+    files: dict[Annotated[str, Field(pattern=f"^({_NAME})$")], tuple[ObjectPart, ...]] = {}
     """By path in the run directory."""
 
     @property
@@ -117,13 +117,13 @@ def stored_files(run_dir: Path, entries: Sequence[str] = STORED) -> list[str]:
     return sorted(name for path in paths if re.fullmatch(_NAME, name := path.relative_to(run_dir).as_posix()) and path.is_file())
 
 
-def leading_parts(path: Path, parts: Sequence[Part]) -> tuple[Part, ...]:
+def leading_parts(path: Path, parts: Sequence[ObjectPart]) -> tuple[ObjectPart, ...]:
     """Return the parts with which a local file starts."""
     with path.open("rb") as file:
         count = next((index for index, part in enumerate(parts) if not part.matches(file.read(part.size_bytes))), len(parts))
     return tuple(parts[:count])
 
 
-def size_of(parts: Sequence[Part]) -> int:
+def size_of(parts: Sequence[ObjectPart]) -> int:
     """Return the length of a file in bytes."""
     return sum(part.size_bytes for part in parts)

@@ -21,7 +21,18 @@ import xxhash
 from fedcore.files.fingerprint import fingerprint
 from fedcore.object_storage.download import CONCURRENT_REQUESTS, download_file, restore
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
-from fedcore.object_storage.manifest import LOGS, MANIFEST, PARTS, PROBES, STORED, Manifest, Part, leading_parts, size_of, stored_files
+from fedcore.object_storage.manifest import (
+    LOGS,
+    MANIFEST,
+    PARTS,
+    PROBES,
+    STORED,
+    Manifest,
+    ObjectPart,
+    leading_parts,
+    size_of,
+    stored_files,
+)
 from fedcore.process.log import log_event
 from fedcore.report.run_directory import (
     BEST_MODEL,
@@ -60,13 +71,13 @@ class FileUpload:
     ----------
     send : callable
         Starts to upload a part.
-    kept : sequence of Part
+    kept : sequence of ObjectPart
         Parts in the bucket with which the file starts.
     """
 
-    def __init__(self, send: Callable[[bytes], Future[Part]], kept: Sequence[Part] = ()) -> None:
+    def __init__(self, send: Callable[[bytes], Future[ObjectPart]], kept: Sequence[ObjectPart] = ()) -> None:
         self._send, self._kept = send, kept
-        self._sent: list[Future[Part]] = []
+        self._sent: list[Future[ObjectPart]] = []
         self._rest = bytearray()
 
     def write(self, piece: bytes | memoryview) -> None:
@@ -87,7 +98,7 @@ class FileUpload:
             self._sent.append(self._send(bytes(self._rest)))
             self._rest.clear()
 
-    def finish(self) -> tuple[Part, ...]:
+    def finish(self) -> tuple[ObjectPart, ...]:
         """Wait until all parts are in the bucket, and return them."""
         self.flush()
         return (*self._kept, *(sending.result() for sending in self._sent))
@@ -109,7 +120,7 @@ class WorkingCopy:
         self._writer = secrets.token_hex(8)
         self._tag: str | None = None
         self._serials = itertools.count(1)
-        self._checkpoints: dict[Fingerprint, tuple[Part, ...]] = {}
+        self._checkpoints: dict[Fingerprint, tuple[ObjectPart, ...]] = {}
         """The parts of checkpoint files. These never change, and a retained one is a hard link, so a fingerprint identifies them."""
         self._lock = threading.RLock()
         self._requests = ThreadPoolExecutor(CONCURRENT_REQUESTS, thread_name_prefix="bucket")
@@ -227,12 +238,12 @@ class WorkingCopy:
         upload.flush()
         return upload
 
-    def _send(self, content: bytes) -> Future[Part]:
+    def _send(self, content: bytes) -> Future[ObjectPart]:
         key = f"{self.manifest.epoch}-{next(self._serials)}"
 
-        def send() -> Part:
+        def send() -> ObjectPart:
             self.bucket.put(f"{PARTS}/{key}", content)
-            return Part(key, len(content), xxhash.xxh3_128_hexdigest(content))
+            return ObjectPart(key, len(content), xxhash.xxh3_128_hexdigest(content))
 
         return self._requests.submit(send)
 

@@ -528,7 +528,7 @@ class UpdateReport(Message):
         return text if len(text) <= _MAX_HEADER_BYTES else ""
 
 
-class JobStatus(Message):
+class StatusReply(Message):
     """Result of ``fedcore.status``: counts only. Messages, metrics and sums of samples would leak other workers' data."""
 
     phase: str

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from xxhash import xxh3_128
 
-from fedcore.scripts.messages import Command, Description, Reply, ScriptJob, Snapshot
-from fedcore.scripts.pace import ROUNDING, Pace
+from fedcore.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.scripts.pace import ROUNDING, EpochLimiter
 from fedcore.scripts.state import ClientState, is_loader, is_torch, wrap_model
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.progress import on_progress
@@ -102,7 +102,7 @@ def epochs(
     if samples is None and loader is not None:
         shared = is_torch(loader.sampler, "DistributedSampler", "torch.utils.data")
         samples = len(loader.dataset if shared or loader.batch_size is None else loader.sampler)
-    pace = Pace(loader, schedulers)
+    pace = EpochLimiter(loader, schedulers)
     loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, partial_epochs=loader is not None)
     for passes in loop:
         if scheduled and pace.whole_epochs >= count:  # the job was extended, or partial epochs were rounded up
@@ -165,32 +165,32 @@ class Loop:
         model, self.running = self._model, True
         reply: object = Description(self._snapshot(), model.roles, model.fingerprint, self._evaluate is not None, self._partial_epochs)
         while True:
-            self._connection.send((Reply.DONE, reply))
-            command, reply = Command.STOP, None
-            while command is Command.STOP:  # for an epoch that has ended meanwhile
+            self._connection.send((ScriptReply.DONE, reply))
+            command, reply = ScriptCommand.STOP, None
+            while command is ScriptCommand.STOP:  # for an epoch that has ended meanwhile
                 command, argument = self._connection.recv()
             match command:
-                case Command.LOAD:
+                case ScriptCommand.LOAD:
                     model.load(argument[0])
                     self._state.load(argument[1])
                     self._logged.clear()
-                case Command.EPOCH:
+                case ScriptCommand.EPOCH:
                     self.fraction, self._wanted = argument, True
                     yield self._epoch
                     self._epoch += 1
-                case Command.COLLECT:
+                case ScriptCommand.COLLECT:
                     reply = self._snapshot(send_weights=argument)
-                case Command.EVALUATE:
+                case ScriptCommand.EVALUATE:
                     reply = self._evaluation()
-                case Command.FINISH:
+                case ScriptCommand.FINISH:
                     self.running = False
                     return
 
     def report(self, done: float) -> bool:
         """Report the fraction of the current epoch that is done, 0 to 1, and return whether its result is still wanted."""
-        self._connection.send((Reply.PROGRESS, done))
+        self._connection.send((ScriptReply.PROGRESS, done))
         if self._wanted and self._connection.poll():
-            self._wanted = self._connection.recv()[0] is not Command.STOP
+            self._wanted = self._connection.recv()[0] is not ScriptCommand.STOP
         return self._wanted
 
     def _report_alive(self) -> None:
@@ -198,7 +198,7 @@ class Loop:
         now = time.monotonic()
         if self.running and now - self._reported_at >= _REPORT_SECONDS and self._owner == (os.getpid(), threading.get_ident()):
             self._reported_at = now
-            self._connection.send((Reply.PROGRESS, None))
+            self._connection.send((ScriptReply.PROGRESS, None))
 
     def log(self, *, samples: int | None = None, **metrics: Any) -> None:
         """Record the number of training samples, and metrics that are not None. This counts as progress."""
@@ -218,13 +218,13 @@ class Loop:
         self._epoch = state[0]
         self._samples = state[1] if self._samples is None else self._samples
 
-    def _snapshot(self, *, send_weights: bool = True) -> Snapshot:
+    def _snapshot(self, *, send_weights: bool = True) -> ScriptSnapshot:
         weights, digest = self._model.weights(), xxh3_128()
         for name, array in weights.items():
             if self._compares and name not in self._model.roles:
                 digest.update(array.tobytes())
         metrics = {name: fmean(values) if all(map(math.isfinite, values)) else math.nan for name, values in self._logged.items()}
-        return Snapshot(weights if send_weights else None, self._state.save(), digest.hexdigest(), self._samples, metrics)
+        return ScriptSnapshot(weights if send_weights else None, self._state.save(), digest.hexdigest(), self._samples, metrics)
 
     def _evaluation(self) -> Evaluated:
         assert self._evaluate is not None

@@ -12,7 +12,7 @@ from multiprocessing.connection import Client
 from pathlib import Path
 
 from fedcore.scripts import loop
-from fedcore.scripts.messages import JOB_VARIABLE, Reply, ScriptJob
+from fedcore.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
 from fedcore.tasks.errors import TaskSetupError, describe_error
 from fedcore.tasks.seeds import seeded
 
@@ -23,7 +23,7 @@ def main() -> None:
     _end_with_worker()
     connection = Client(job.socket, "AF_UNIX")
     rank = int(os.environ["RANK"]) if job.processes > 1 else 0
-    connection.send((Reply.DONE, rank))
+    connection.send((ScriptReply.DONE, rank))
     loop.attach(job, connection)
     sys.argv = job.argv
     sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
@@ -34,9 +34,9 @@ def main() -> None:
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
             known = isinstance(error, TaskSetupError)
-            connection.send((Reply.FAILED, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
+            connection.send((ScriptReply.FAILED, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
             sys.exit(1)
-    connection.send((Reply.ENDED, None))
+    connection.send((ScriptReply.ENDED, None))
 
 
 def _end_with_worker() -> None:

@@ -30,18 +30,18 @@ class ScriptJob:
     """See `fedcore.tasks.Context.planned_epochs`."""
 
 
-class Command(Enum):
-    """From the worker, with one argument. The script answers each but ``STOP`` with a `Reply`."""
+class ScriptCommand(Enum):
+    """From the worker, with one argument. The script answers each but ``STOP`` with a `ScriptReply`."""
 
     LOAD = auto()  # the global model and the client state
     EPOCH = auto()  # the fraction of an epoch to train
     STOP = auto()  # the current epoch is no longer needed
-    COLLECT = auto()  # whether to send the weights; answered with a `Snapshot`
+    COLLECT = auto()  # whether to send the weights; answered with a `ScriptSnapshot`
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
 
 
-class Reply(Enum):
+class ScriptReply(Enum):
     """From the script, with one value."""
 
     DONE = auto()
@@ -51,7 +51,7 @@ class Reply(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class ScriptSnapshot:
     """One process of a script, before its first epoch or after a round."""
 
     weights: Weights | None
@@ -66,7 +66,7 @@ class Snapshot:
 class Description:
     """What a script says when it reaches its loop."""
 
-    snapshot: Snapshot
+    snapshot: ScriptSnapshot
     roles: dict[str, str]
     fingerprint: str
     evaluates: bool

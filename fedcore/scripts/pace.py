@@ -47,7 +47,7 @@ class EpochCounter:
         self.epochs, self.steps = state
 
 
-class Pace(EpochCounter):
+class EpochLimiter(EpochCounter):
     """Ends the script's ``DataLoader`` early, and holds back schedules that count epochs until the parts add up to one.
 
     Parameters

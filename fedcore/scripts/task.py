@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.process.log import log_event
-from fedcore.scripts.messages import JOB_VARIABLE, Command, Description, Reply, ScriptJob, Snapshot
+from fedcore.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
 from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
@@ -95,11 +95,11 @@ class ScriptTask:
             def report(done: float, start: int = position, part: float = fraction) -> None:
                 work.report((start + done * part) / sum(fractions))
 
-            script.ask(Command.EPOCH, [fraction] * self._job.processes, report, work.superseded)
+            script.ask(ScriptCommand.EPOCH, [fraction] * self._job.processes, report, work.superseded)
             report(1)
             if work.superseded():
                 return Trained(weights, 1)
-        snapshots: list[Snapshot] = script.ask(Command.COLLECT, [rank == 0 for rank in range(self._job.processes)])
+        snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT, [rank == 0 for rank in range(self._job.processes)])
         first = snapshots[0]
         if any(one.digest != first.digest for one in snapshots):
             raise TaskSetupError("the script's processes have trained different models; wrap the model in DistributedDataParallel")
@@ -111,7 +111,7 @@ class ScriptTask:
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation of weights with the shapes and dtypes of `initial_weights`."""
-        evaluated: Evaluated = self._load(weights).ask(Command.EVALUATE)[0]
+        evaluated: Evaluated = self._load(weights).ask(ScriptCommand.EVALUATE)[0]
         return evaluated
 
     def finish(self, weights: Weights) -> None:
@@ -123,10 +123,10 @@ class ScriptTask:
         if len(self._state) != self._job.processes:
             raise TaskSetupError(f"the script has {self._job.processes} processes, but had {len(self._state)} in earlier rounds")
         self._script = self._script or _Script(self._folder, self._job)
-        self._script.ask(Command.LOAD, [(weights, self._state[f"rank-{rank}"].tobytes()) for rank in range(self._job.processes)])
+        self._script.ask(ScriptCommand.LOAD, [(weights, self._state[f"rank-{rank}"].tobytes()) for rank in range(self._job.processes)])
         return self._script
 
-    def _keep(self, snapshots: Sequence[Snapshot]) -> None:
+    def _keep(self, snapshots: Sequence[ScriptSnapshot]) -> None:
         self._state.update({f"rank-{rank}": np.frombuffer(one.state, np.uint8) for rank, one in enumerate(snapshots)})
 
     def _fractions(self, epochs: float) -> list[float]:
@@ -171,7 +171,7 @@ class _Script:
 
     def ask(
         self,
-        command: Command,
+        command: ScriptCommand,
         arguments: Sequence[object] = (),
         report: Callable[[float], None] = lambda _done: None,
         superseded: Callable[[], bool] = lambda: False,
@@ -183,12 +183,12 @@ class _Script:
 
     def finish(self) -> None:
         """End the loop, and wait until the script has exited."""
-        self._send(Command.FINISH)
+        self._send(ScriptCommand.FINISH)
         self._collect(None)
         self._process.wait()
         self._close()
 
-    def _send(self, command: Command, arguments: Sequence[object] = ()) -> None:
+    def _send(self, command: ScriptCommand, arguments: Sequence[object] = ()) -> None:
         for connection, argument in zip(self._connections, arguments or [None] * len(self._connections), strict=True):
             with suppress(OSError):  # the reply says why
                 connection.send((command, argument))
@@ -205,10 +205,10 @@ class _Script:
                 raise self._death()
             for connection in (one for one in waiting if one in ready):
                 reply, value = self._receive(connection)
-                if reply is Reply.ENDED and if_ended is not None:
+                if reply is ScriptReply.ENDED and if_ended is not None:
                     self._close()
                     raise TaskSetupError(f"{self._name} {if_ended}")
-                if reply is not Reply.PROGRESS:
+                if reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
                     report_progress()
@@ -216,15 +216,15 @@ class _Script:
                     report(value)
             if can_stop and superseded():
                 can_stop = False
-                self._send(Command.STOP)
+                self._send(ScriptCommand.STOP)
         return [replies[one] for one in self._connections]
 
-    def _receive(self, connection: Connection) -> tuple[Reply, Any]:
+    def _receive(self, connection: Connection) -> tuple[ScriptReply, Any]:
         try:
             reply, value = connection.recv()
         except (EOFError, OSError):
             raise self._death() from None
-        if reply is Reply.FAILED:
+        if reply is ScriptReply.FAILED:
             self._close()
             raise TaskSetupError(*value)
         return reply, value

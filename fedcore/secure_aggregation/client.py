@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.auth.keys import create_site_key, read_site_key
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.files.sync import sync_directory, write_atomically
@@ -170,7 +170,7 @@ class SecureAggregationClient(Protection):
                 f"the coordinator has lost a checkpoint and asks to repeat the rounds from {number} on. A second sum of a round may reveal "
                 f"more than one; if the organizer confirms the loss, start this worker with --approve-rollback {name}"
             )
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.ROLLBACK))
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK))
         self._member.roll_back(self._run, number, rollbacks)
         log_event("rolled_back", at="warning", round=number)
 
@@ -276,10 +276,10 @@ def _check_terms(options: WorkerOptions, terms: SecureAggregationTerms) -> None:
         message = (
             f"the coordinator has version {terms.format} of secure aggregation, and this worker version {SUM_FORMAT}; upgrade the {older}"
         )
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.VERSION))
+        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.VERSION))
     if options.policy is not None and options.entrypoint != terms.entrypoint:  # the members sign that of the job
         message = f"the job's entrypoint is {terms.entrypoint}, but this worker runs {options.entrypoint}"
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.POLICY))
+        raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.POLICY))
 
 
 def demand_masks(welcome: Welcome) -> None:
@@ -295,7 +295,9 @@ def _exit_on_violation() -> Iterator[None]:
     try:
         yield
     except ProtocolViolationError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"secure aggregation refused: {error}", cause=Cause.VIOLATION)) from error
+        raise WorkerExitError(
+            ExitStatus(ExitReason.INVALID, f"secure aggregation refused: {error}", cause=PublicCause.VIOLATION)
+        ) from error
 
 
 def _read_roster(path: Path) -> dict[int, str]:

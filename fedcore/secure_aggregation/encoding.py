@@ -57,7 +57,7 @@ def exact_digits(dtype: Dtype) -> int:
     return -(-(bits + _HEADROOM_BITS) // DIGIT_BITS)
 
 
-class Section(NamedTuple):
+class UploadSection(NamedTuple):
     """The part of an upload that holds one tensor."""
 
     position: int
@@ -97,7 +97,7 @@ class UploadFormat:
 
     Attributes
     ----------
-    sections : list of Section
+    sections : list of UploadSection
         One for each tensor that has values.
     words, size_bytes : int
         Length of an upload.
@@ -112,11 +112,11 @@ class UploadFormat:
             spent += size
             if spent > encoding.exact_bytes:
                 scaled.add(position)
-        self.sections: list[Section] = []
+        self.sections: list[UploadSection] = []
         self.words = self.size_bytes = self.scales = 0
         for position, tensor in enumerate(layout.tensors):
             if tensor.values:
-                section = Section(position, tensor, DIGIT_BITS, exact_digits(dtype_of(tensor)), None, self.words, self.size_bytes)
+                section = UploadSection(position, tensor, DIGIT_BITS, exact_digits(dtype_of(tensor)), None, self.words, self.size_bytes)
                 if position in scaled:
                     section = section._replace(width=encoding.width, digits=1, scale=self.scales)
                 self.sections.append(section)
@@ -257,7 +257,7 @@ class SecureCodec(Codec):
             return Rejected(Rejection.NORM, f"the L2 norm of its delta exceeds maxNorm ({encoding.max_norm:g})")
         return EncodedUpdate(update, upload, exponents)
 
-    def _measure(self, update: Update, section: Section) -> tuple[float, float]:
+    def _measure(self, update: Update, section: UploadSection) -> tuple[float, float]:
         """Return the largest absolute delta of a float tensor, and the sum of the squares if the job limits the norm."""
         tensor, dtype = section.tensor, dtype_of(section.tensor)
         has_limit = self._encoding.max_norm is not None or self._encoding.max_change is not None

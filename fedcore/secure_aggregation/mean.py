@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.protocol.groups import WorkerGroup
     from fedcore.protocol.messages import FixedPointEncoding
-    from fedcore.secure_aggregation.encoding import Section
+    from fedcore.secure_aggregation.encoding import UploadSection
     from fedcore.secure_aggregation.masks import Masks
     from fedcore.secure_aggregation.ring import Words
     from fedcore.tensors.dtypes import Dtype, Raw
@@ -101,7 +101,7 @@ class MaskedMean:
             if group not in self._sums:
                 self._sums[group] = np.zeros(self._upload.words, np.uint64)
 
-        def add_chunks(chunks: Sequence[tuple[Section, int, int]]) -> None:
+        def add_chunks(chunks: Sequence[tuple[UploadSection, int, int]]) -> None:
             memory = memoryview(bytearray(8 * CHUNK_WORDS))
             for section, start, count in chunks:
                 piece = memory[: section.byte_offset(start + count) - section.byte_offset(start)]
@@ -206,7 +206,7 @@ class MaskedMean:
         mean.updates = self._updates_of(groups)
         return heapq.merge(mean.pieces(), self._scaled_pieces(groups, mean.samples), key=lambda piece: piece.index)
 
-    def _has_constants(self, section: Section, start: int, places: NDArray[np.int64]) -> bool:
+    def _has_constants(self, section: UploadSection, start: int, places: NDArray[np.int64]) -> bool:
         """Return whether the global model has an infinity or NaN at each of these ascending offsets from ``start``."""
         dtype = dtype_of(section.tensor)
         return dtype.kind is DtypeKind.FLOAT and bool(dtype.not_finite(self._read(section, start, int(places[-1]) + 1)[places]).all())
@@ -230,7 +230,7 @@ class MaskedMean:
             np.copyto(raw, moved, where=delta != 0)  # a value that no worker changes stays bit-identical
             yield MeanPiece(section.position, start, raw)
 
-    def _read(self, section: Section, start: int, count: int) -> Raw:
+    def _read(self, section: UploadSection, start: int, count: int) -> Raw:
         raw = np.empty(count, dtype_of(section.tensor).unsigned)
         self._base.read(section.position, start * raw.itemsize, raw.view(np.uint8).data)
         return raw
@@ -269,5 +269,5 @@ def _exact_sums(dtype: Dtype, words: NDArray[np.int64]) -> SumState:
     )
 
 
-def _invalid(section: Section) -> InvalidResultError:
+def _invalid(section: UploadSection) -> InvalidResultError:
     return InvalidResultError(f"no valid updates add up to the sum of tensor {section.tensor.name!r}: a worker sent wrong values or masks")

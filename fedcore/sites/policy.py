@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 from pydantic import AfterValidator, Field, model_validator
 
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import check_public, check_url
 from fedcore.files.strict_model import Model
 from fedcore.files.sync import sync_file
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.sites.offers import Offer
 
-REFUSED = str(Cause.POLICY)
+REFUSED = str(PublicCause.POLICY)
 """This is all that the coordinator learns. The details are in the site's own log and audit log."""
 _TOO_FEW_SAMPLES = "it has fewer samples than data.minSamples in the policy"
 """Unlike `REFUSED`, this is no fault of the coordinator, so the job needs no new approval."""
@@ -565,7 +565,7 @@ class PolicyGuard:
         if problems:
             self.record("refused", problem="; ".join(problems))
             raise WorkerExitError(
-                ExitStatus(ExitReason.INVALID, message, detail=f"{'; '.join(problems)}; see --policy", cause=Cause.POLICY)
+                ExitStatus(ExitReason.INVALID, message, detail=f"{'; '.join(problems)}; see --policy", cause=PublicCause.POLICY)
             )
 
     # -- what leaves the site --------------------------------------------------------------------------------------------------------------
@@ -647,4 +647,4 @@ class PolicyGuard:
             yield
         except OSError as error:
             message = f"cannot write to the audit log {self._policy.audit}: {error.strerror}"
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=Cause.AUDIT_LOG)) from error
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.AUDIT_LOG)) from error

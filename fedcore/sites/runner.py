@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from fedcore.auth.keys import public_text, read_site_key
-from fedcore.client.exit_status import EXIT_DISK_FULL, Cause, ExitReason, after_stop
+from fedcore.client.exit_status import EXIT_DISK_FULL, ExitReason, PublicCause, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.files.fingerprint import fingerprint, hash_file
 from fedcore.files.lock import lock_file
@@ -122,21 +122,23 @@ class PauseReason(NamedTuple):
     """What stays at the site."""
 
     @classmethod
-    def of_write(cls, error: OSError, path: Path, cause: Cause) -> PauseReason:
+    def of_write(cls, error: OSError, path: Path, cause: PublicCause) -> PauseReason:
         """Return the reason for a file that cannot be written. ``cause`` applies unless the disk is full."""
-        return cls(Cause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}")
+        return cls(
+            PublicCause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}"
+        )
 
     @classmethod
     def of_exit(cls, exited: Exited, log: Path) -> PauseReason:
         """Return the reason for a worker that has failed."""
         if exited.exit_code == EXIT_DISK_FULL:
-            public: str = Cause.DISK_FULL
-        elif exited.cause in Cause.__members__:
-            public = Cause[exited.cause]
+            public: str = PublicCause.DISK_FULL
+        elif exited.cause in PublicCause.__members__:
+            public = PublicCause[exited.cause]
         elif exited.exit_code > 128:
             public = "its worker was killed, for example for lack of memory"
         else:
-            public = _REASONS_OF_EXITS.get(exited.reason, Cause.FAILED)
+            public = _REASONS_OF_EXITS.get(exited.reason, PublicCause.FAILED)
         message = exited.message.removeprefix(public).strip() or f"exit code {exited.exit_code}"
         return cls(public, f"{message}; see {log}")
 
@@ -145,7 +147,7 @@ class PauseReason(NamedTuple):
 
 
 _REASONS_OF_EXITS: dict[str, str] = {
-    ExitReason.INVALID: Cause.INVALID,
+    ExitReason.INVALID: PublicCause.INVALID,
     ExitReason.NAME_IN_USE: "another process has its worker's slot",
     ExitReason.UNAUTHORIZED: "the coordinator does not accept its key",
     ExitReason.UNREACHABLE: "its worker cannot reach the coordinator",
@@ -428,7 +430,7 @@ class SiteRunner:
                 try:
                     self._start(job, action.name)
                 except OSError as error:
-                    job.failures[_index(action.name)] = PauseReason.of_write(error, self._directory / job.id, Cause.STATE)
+                    job.failures[_index(action.name)] = PauseReason.of_write(error, self._directory / job.id, PublicCause.STATE)
                     failed.append(Exited(action.name, 1))
         for exited in failed:
             self._supervise(job, exited)
@@ -590,7 +592,7 @@ class SiteRunner:
             try:
                 self._prepare(job)
             except OSError as error:
-                job.unwritable = PauseReason.of_write(error, self._directory / job.id, Cause.STATE)
+                job.unwritable = PauseReason.of_write(error, self._directory / job.id, PublicCause.STATE)
                 return
             job.relay = decision.rule.relay
             self._supervise(job, WorkersWanted(tuple(offer.indexes)))
@@ -609,7 +611,7 @@ class SiteRunner:
         elif self._policy is None:
             job.public = "its policy file cannot be used"
         elif state == "refused" and not job.installed and self._policy.rule(job.offer.name) is not None:
-            job.public = str(Cause.IMPORT)
+            job.public = str(PublicCause.IMPORT)
         if (state, why) != (job.state, job.why):
             job.state, job.why = state, why
             log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
@@ -683,7 +685,7 @@ class SiteRunner:
                     self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
             job.deviated, job.rollbacks, job.wasteful = time.time(), {}, ""
-        elif exited.cause == Cause.ROLLBACK.name:
+        elif exited.cause == PublicCause.ROLLBACK.name:
             job.deviated, job.rollbacks[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
             job.wasteful = ""
         elif exited.exit_code and not job.supervisor.interrupted:
@@ -727,7 +729,7 @@ class SiteRunner:
                 write_audit(self._audit, event, **fields)
                 self._unrecorded.popleft()
         except OSError as error:
-            self._audit_failure = PauseReason.of_write(error, self._audit, Cause.AUDIT_LOG)
+            self._audit_failure = PauseReason.of_write(error, self._audit, PublicCause.AUDIT_LOG)
         else:
             self._audit_failure = None
         self._log_problem("audit_failed", "" if self._audit_failure is None else self._audit_failure.detail)

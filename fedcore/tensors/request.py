@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from fedcore.tensors.dtypes import DTYPES
 from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Tensor
 from fedcore.tensors.weights_file import Weights, WeightsFile
 
@@ -93,7 +93,7 @@ class RequestFile:
         tensors = [Tensor(name, one.dtype, one.shape, 0, 0) for name, one in call.reply.items()]
         tensors.sort(key=lambda tensor: (-DTYPES[tensor.dtype].numpy.itemsize, tensor.dtype, tensor.name))
         roles = {name: role for name, role in (file.layout.roles or {}).items() if name in call.reply}
-        roles |= {name: Role.SUM for name, one in call.reply.items() if one.reduce == "sum"}
+        roles |= {name: TensorRole.SUM for name, one in call.reply.items() if one.reduce == "sum"}
         layout = Layout((), 0, 0, roles or None).replaced(tensors, names=call.reply)
         if layout.data_bytes > MAX_REPLY_BYTES:
             raise WeightsFormatError(f"the strategy's request asks for a reply of {layout.data_bytes} bytes")

@@ -18,7 +18,7 @@ ROLES_KEY = "fedcore.roles"
 """Key in ``__metadata__``. The value is a JSON object with the role of each tensor that is not trained."""
 
 
-class Role(StrEnum):
+class TensorRole(StrEnum):
     """The role of a tensor."""
 
     TRAINED = "trained"
@@ -30,7 +30,7 @@ class Role(StrEnum):
     """Added up instead of averaged. Only the replies to a strategy's request have this role."""
 
 
-Roles: TypeAlias = "Mapping[str, Role]"
+Roles: TypeAlias = "Mapping[str, TensorRole]"
 """Roles by tensor name. Unlisted tensors are trained."""
 
 
@@ -48,9 +48,11 @@ def parse_roles(text: str, tensors: Collection[str]) -> Roles:
     for name in roles:
         if name not in tensors:
             raise ValueError(f"there is no tensor {name[:100]!r}")
-    return {name: Role(role) for name, role in roles.items()}
+    return {name: TensorRole(role) for name, role in roles.items()}
 
 
 def dump_roles(roles: Roles) -> str:
     """Return the value of `ROLES_KEY`."""
-    return json.dumps({name: role for name, role in roles.items() if role is not Role.TRAINED}, ensure_ascii=False, separators=(",", ":"))
+    return json.dumps(
+        {name: role for name, role in roles.items() if role is not TensorRole.TRAINED}, ensure_ascii=False, separators=(",", ":")
+    )

@@ -22,7 +22,7 @@ import ml_dtypes
 import numpy as np
 
 from fedcore.tensors.errors import InvalidHeaderError
-from fedcore.tensors.roles import ROLES_KEY, Role, Roles, dump_roles, parse_roles
+from fedcore.tensors.roles import ROLES_KEY, Roles, TensorRole, dump_roles, parse_roles
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -150,13 +150,13 @@ class Layout:
         """Return the tensor with this name."""
         return self.tensors[self.indices[name]]
 
-    def role(self, name: str) -> Role:
+    def role(self, name: str) -> TensorRole:
         """Return the role of a tensor."""
-        return (self.roles or {}).get(name, Role.TRAINED)
+        return (self.roles or {}).get(name, TensorRole.TRAINED)
 
     def is_summed(self, tensor: Tensor) -> bool:
         """Return whether a tensor is added up without weights, instead of averaged."""
-        return self.role(tensor.name) is Role.SUM
+        return self.role(tensor.name) is TensorRole.SUM
 
     @property
     def file_bytes(self) -> int:

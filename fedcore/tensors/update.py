@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.tensors.dtypes import DtypeKind, dtype_of, view_values
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,7 +61,7 @@ class Update:
 
 def is_trained(layout: Layout, tensor: Tensor) -> bool:
     """Return whether a tensor is part of an update's delta: it holds floats, and is neither a statistic nor a constant."""
-    return dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is Role.TRAINED
+    return dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED
 
 
 def trained_chunks(layout: Layout, size: int = CHUNK_VALUES) -> Iterator[tuple[Tensor, int, int]]:

@@ -14,7 +14,7 @@ import numpy as np
 from fedcore.protocol.reasons import Rejection
 from fedcore.tensors.dtypes import NO_EXPONENT, DtypeKind, dtype_of
 from fedcore.tensors.errors import InvalidHeaderError, UnsupportedTensorError
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.safetensors_header import MAX_HEADER_BYTES, PREFIX_BYTES, Layout, header_size
 
 if TYPE_CHECKING:
@@ -231,7 +231,12 @@ class UpdateValidator:
 
     def _find_max_exponent(self) -> int:
         """Return the maximum exponent allowed for this tensor's values."""
-        if self._base is None or self._max_norm is not None or self._any_values or self._base.layout.role(self._name) is not Role.TRAINED:
+        if (
+            self._base is None
+            or self._max_norm is not None
+            or self._any_values
+            or self._base.layout.role(self._name) is not TensorRole.TRAINED
+        ):
             return NO_EXPONENT
         largest = self._base.checked.exponents[self._base.layout.indices[self._name]][1].max(initial=0)
         return int(largest) + MAX_GROWTH_BITS
@@ -245,7 +250,7 @@ class UpdateValidator:
             wrong &= raw != self._base_values(raw, first)
         elif self._layout.roles is None:
             wrong &= dtype.magnitudes(raw) != dtype.infinity
-        elif self._layout.role(name) is not Role.TRAINED:
+        elif self._layout.role(name) is not TensorRole.TRAINED:
             return
         if wrong.any():
             self._reject(Rejection.NON_FINITE, f"has NaN or infinity at flat index {first + int(wrong.argmax())}")
@@ -253,7 +258,7 @@ class UpdateValidator:
     def _add_squares(self, raw: Raw, first: int) -> None:
         """Accumulate the squared norm of the delta."""
         assert self._base is not None
-        if self._base.layout.role(self._name) is Role.TRAINED:
+        if self._base.layout.role(self._name) is TensorRole.TRAINED:
             (new,), (old,) = (self._dtypes[self._index].doubles(values) for values in (raw, self._base_values(raw, first)))
             with np.errstate(over="ignore", invalid="ignore"):  # equal infinities differ by NaN
                 difference = np.where(new == old, 0.0, new - old)

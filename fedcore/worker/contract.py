@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.files.sync import write_atomically
 from fedcore.protocol.messages import Welcome
 
@@ -23,7 +23,7 @@ def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus 
         return None
     if later.run_id != first.run_id:
         return ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
-    return ExitStatus(ExitReason.INVALID, f"{Cause.CHANGED_TERMS}: {', '.join(changed)}{advice}", cause=Cause.CHANGED_TERMS)
+    return ExitStatus(ExitReason.INVALID, f"{PublicCause.CHANGED_TERMS}: {', '.join(changed)}{advice}", cause=PublicCause.CHANGED_TERMS)
 
 
 def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> None:

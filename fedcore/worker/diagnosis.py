@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.client.exit_status import Cause, ExitReason
+from fedcore.client.exit_status import ExitReason, PublicCause
 from fedcore.files.sync import NO_SPACE
 from fedcore.privacy.errors import AccountingError
 from fedcore.tasks.errors import EntrypointError
@@ -32,9 +32,9 @@ def diagnose(status: ExitStatus, error: BaseException, options: WorkerOptions, *
         chain.append(origin)
     failed = [one for one in chain if isinstance(one, OSError)]
     if full := next((one for one in failed if one.errno in NO_SPACE), None):
-        message = f"{Cause.DISK_FULL} ({os.strerror(full.errno or 0)}): {status.message}"
-        return replace(status, reason=ExitReason.DISK_FULL, message=message, cause=Cause.DISK_FULL)
-    if status.cause not in {None, Cause.NO_DATA}:
+        message = f"{PublicCause.DISK_FULL} ({os.strerror(full.errno or 0)}): {status.message}"
+        return replace(status, reason=ExitReason.DISK_FULL, message=message, cause=PublicCause.DISK_FULL)
+    if status.cause not in {None, PublicCause.NO_DATA}:
         return status
     files = [Path(one.filename).absolute() for one in failed if isinstance(one.filename, str | Path)]
 
@@ -43,9 +43,9 @@ def diagnose(status: ExitStatus, error: BaseException, options: WorkerOptions, *
 
     data = options.data_dir
     found = {
-        Cause.IMPORT: any(isinstance(one, EntrypointError) for one in chain),
-        Cause.LEDGER: bool(failed) and any(isinstance(one, AccountingError) for one in chain),
-        Cause.STATE: is_in(options.state_dir) or is_in(options.site_dir),
-        Cause.DATA: data is not None and (not os.access(data, os.R_OK) or (loading and is_in(data))),
+        PublicCause.IMPORT: any(isinstance(one, EntrypointError) for one in chain),
+        PublicCause.LEDGER: bool(failed) and any(isinstance(one, AccountingError) for one in chain),
+        PublicCause.STATE: is_in(options.state_dir) or is_in(options.site_dir),
+        PublicCause.DATA: data is not None and (not os.access(data, os.R_OK) or (loading and is_in(data))),
     }
     return replace(status, cause=next((cause for cause, applies in found.items() if applies), status.cause))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus, after_stop
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.client.task_runner import import_entrypoint
@@ -355,10 +355,12 @@ def _without_free_text(report: UpdateReport) -> UpdateReport:
     """Keep the details of a failure in the worker's own log."""
     if report.detail:
         log_event("update_invalid", at="warning", reason=report.rejection, detail=report.detail)
-    declined = report.declined if report.declined in {"", BUDGET_SPENT, REFUSED} else str(Cause.FAILED)
+    declined = report.declined if report.declined in {"", BUDGET_SPENT, REFUSED} else str(PublicCause.FAILED)
     if report.declined.startswith(DECLINED):
         declined = f"{DECLINED}; the reason is in its own log"
-    return report.model_copy(update={"declined": declined, "detail": "", "baseline_problem": report.baseline_problem and str(Cause.FAILED)})
+    return report.model_copy(
+        update={"declined": declined, "detail": "", "baseline_problem": report.baseline_problem and str(PublicCause.FAILED)}
+    )
 
 
 def _epochs(order: TaskOrder) -> float:

@@ -29,7 +29,7 @@ from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.report.run_directory import EVENTS, lock_run_dir, read_events
 from fedcore.report.run_directory import JOB as JOB_FILE
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.safetensors_header import Layout, Tensor, header_size
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
@@ -251,14 +251,14 @@ def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
     coordinator = start(initial=tmp_path / "first.safetensors")
     worker = Worker(coordinator, 0).register()
     assert worker.task()["layout_only"]
-    roles = {"b": Role.STATISTIC, "unknown": Role.CONSTANT}
+    roles = {"b": TensorRole.STATISTIC, "unknown": TensorRole.CONSTANT}
     empty = Layout((), 0, 0, roles).replaced(Tensor(name, "F32", (0,), 0, 0) for name in ("c", "unknown", "a", "b"))
     assert worker.deliver(0, "", empty.encode()) == "accepted"
     for version in (0, 1):
         task = worker.task()
         body = worker.rpc.fedcore.weights(worker.session, version).data
         layout = Layout.from_header(body[: header_size(body)])
-        assert (layout.names, layout.roles) == (("c", "a", "b"), {"b": Role.STATISTIC})
+        assert (layout.names, layout.roles) == (("c", "a", "b"), {"b": TensorRole.STATISTIC})
         np.testing.assert_equal(load(body), given)
         assert worker.deliver(version + 1, task["base"]["id"], save(given)) == "accepted"
 

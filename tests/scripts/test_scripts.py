@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedcore.scripts.pace import Pace
+from fedcore.scripts.pace import EpochLimiter
 from fedcore.scripts.task import load_script
 from fedcore.sites.policy import JobRule
 from fedcore.spec import Spec
@@ -145,7 +145,7 @@ def test_partial_epochs_add_up_to_the_records_and_schedules_of_whole_ones():
         return scheduler
 
     loader, by_epoch, by_batch, seen = torch.utils.data.DataLoader(range(5)), schedule(), schedule(), []
-    pace = Pace(loader, [by_epoch, by_batch])
+    pace = EpochLimiter(loader, [by_epoch, by_batch])
     for fraction in (0.5, 0.5, 0.75, 0.75, 0.5):
         with pace.epoch(fraction, lambda _done: True):
             for batch in loader:

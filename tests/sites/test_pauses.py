@@ -8,7 +8,7 @@ import pytest
 
 from fedcore.cli.site import approve
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import Cause, ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
@@ -124,7 +124,7 @@ def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_p
 
 def test_missing_code_and_a_broken_policy_file_are_no_refusals_of_the_policy(site, tmp_path):
     (tmp_path / "code/paused_task.py").unlink()
-    assert site.look()[2] == Cause.IMPORT
+    assert site.look()[2] == PublicCause.IMPORT
     (tmp_path / "site.yaml").write_text("jobs: [")
     assert site.look()[2] == "its policy file cannot be used"
 
@@ -143,13 +143,13 @@ def raised_from(error, origin):
 @pytest.mark.parametrize(
     ("origin", "data", "loading", "cause"),
     [
-        (OSError(errno.ENOSPC, ""), "data", False, Cause.DISK_FULL),
-        (raised_from(AccountingError(), OSError(errno.EFBIG, "")), "data", False, Cause.DISK_FULL),
-        (raised_from(AccountingError(), OSError(errno.EACCES, "")), "data", False, Cause.LEDGER),
-        (OSError(errno.EROFS, "", "state/worker/file"), "data", False, Cause.STATE),
-        (EntrypointError("no module"), "data", True, Cause.IMPORT),
-        (ValueError(), "elsewhere", True, Cause.DATA),
-        (OSError(errno.ENOENT, "", "data/table.csv"), "data", True, Cause.DATA),
+        (OSError(errno.ENOSPC, ""), "data", False, PublicCause.DISK_FULL),
+        (raised_from(AccountingError(), OSError(errno.EFBIG, "")), "data", False, PublicCause.DISK_FULL),
+        (raised_from(AccountingError(), OSError(errno.EACCES, "")), "data", False, PublicCause.LEDGER),
+        (OSError(errno.EROFS, "", "state/worker/file"), "data", False, PublicCause.STATE),
+        (EntrypointError("no module"), "data", True, PublicCause.IMPORT),
+        (ValueError(), "elsewhere", True, PublicCause.DATA),
+        (OSError(errno.ENOENT, "", "data/table.csv"), "data", True, PublicCause.DATA),
         (OSError(errno.ENOENT, "", "data/patient-7.png"), "data", False, None),
         (ValueError(), "data", True, None),
     ],
@@ -160,4 +160,4 @@ def test_a_worker_finds_the_cause_of_its_failure(tmp_path, monkeypatch, origin, 
     options = WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", state_dir=tmp_path / "state", data_dir=tmp_path / data)
     error = raised_from(WorkerExitError(ExitStatus(ExitReason.CRASHED, "it failed")), origin)
     status = diagnose(error.status, error, options, loading=loading)
-    assert (status.cause, status.exit_code) == (cause, 5 if cause is Cause.DISK_FULL else 1)
+    assert (status.cause, status.exit_code) == (cause, 5 if cause is PublicCause.DISK_FULL else 1)

@@ -10,7 +10,7 @@ import numpy as np
 from fedcore.tensors.dtypes import dtype_of
 from fedcore.tensors.errors import InvalidResultError, UpdateRefusedError
 from fedcore.tensors.model_file import PartialSum
-from fedcore.tensors.roles import Role
+from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.update import is_trained, trained_chunks
 from fedcore.tensors.weights_file import WeightsFile
 
@@ -33,10 +33,10 @@ def check_tensors(layout: Layout) -> None:
     """
     for tensor in layout.tensors:
         role = layout.role(tensor.name)
-        if tensor.values and role is not Role.CONSTANT and not is_trained(layout, tensor):
+        if tensor.values and role is not TensorRole.CONSTANT and not is_trained(layout, tensor):
             raise InvalidResultError(
                 f"client-level differential privacy cannot protect tensor {tensor.name!r}, which "
-                f"{'is a buffer or statistic' if role is Role.STATISTIC else f'has the dtype {tensor.dtype}'}; "
+                f"{'is a buffer or statistic' if role is TensorRole.STATISTIC else f'has the dtype {tensor.dtype}'}; "
                 'use GroupNorm instead of BatchNorm, keep the tensor on the client, or give it the role "constant"'
             )
 

@@ -39,7 +39,7 @@ def federate(model: Any) -> None:
             data, given["validation_data"] = array_slicing.train_validation_split(data, validation_split=split)
         adapter = get_data_adapter(*data, batch_size=given["batch_size"], shuffle=given["shuffle"], class_weight=given.pop("class_weight"))
         refuse(adapter.num_batches is None, "data without a length", NO_LENGTH)
-        epochs = _Epochs(model, adapter, _samples(data[0]), given)
+        epochs = _KerasEpochs(model, adapter, _samples(data[0]), given)
         try:
             return fit(adapter, **{**given, "epochs": sys.maxsize, "callbacks": epochs})
         except _NoEpochsError:
@@ -100,7 +100,7 @@ class _NoEpochsError(Exception):
     """The job has ended without an epoch for this process, as for a worker that only evaluates."""
 
 
-class _Epochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras is not installed for the type checker
+class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras is not installed for the type checker
     """Starts and ends the epochs of ``fit`` as the job says, and tells the script's callbacks the job's epoch."""
 
     def __init__(self, model: Any, adapter: Any, samples: int, given: dict[str, Any]) -> None:

@@ -41,10 +41,10 @@ def federate(trainer: Any, package: str) -> None:
         for attribute in ("_root_dir", "_save_dir"):
             if getattr(logger, attribute, None):
                 setattr(logger, attribute, own_folder(getattr(logger, attribute)))
-    trainer.fit_loop.run = _Epochs(trainer, callbacks).run
+    trainer.fit_loop.run = _LightningEpochs(trainer, callbacks).run
 
 
-class _Epochs:
+class _LightningEpochs:
     """Runs the epochs of the job in place of the trainer's fit loop."""
 
     def __init__(self, trainer: Any, callbacks: Any) -> None:

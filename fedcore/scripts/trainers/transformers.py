@@ -32,7 +32,7 @@ def federate(trainer: Any) -> None:
             trainer.args.num_train_epochs = job_epochs()  # the schedule that the Trainer creates then spans the job
         constant = trainer.lr_scheduler is None and trainer.args.lr_scheduler_type in ("constant", "constant_with_warmup")
         schedule = None if constant else ("num_train_epochs", own_epochs if trainer.lr_scheduler else job_epochs())
-        epochs = _Epochs(trainer, schedule)
+        epochs = _TransformersEpochs(trainer, schedule)
         trainer.add_callback(epochs)
         with patch.object(trainer, "_run_epoch", epochs.run), patch.object(trainer, "training_step", epochs.training_step):
             result = train(None, *args, **kwargs)
@@ -55,7 +55,7 @@ def _check(trainer: Any, checkpoint: Any) -> None:
     refuse(trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled, "DeepSpeed or FSDP", "each process must hold the whole model")
 
 
-class _Epochs(TrainerCallback):  # type: ignore[misc]  # transformers is not installed for the type checker
+class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformers is not installed for the type checker
     """Runs all epochs of the job in place of the Trainer's first one."""
 
     def __init__(self, trainer: Any, schedule: tuple[str, float] | None) -> None:

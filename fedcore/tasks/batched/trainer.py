@@ -20,7 +20,7 @@ from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.batched.network import Network
 from fedcore.tasks.batched.optimizers import create_optimizer, move_optimizer, read_rules
 from fedcore.tasks.batched.signature import has_hooks, isolated_copy, loss_signature, module_signature, signature
-from fedcore.tasks.batched.training import BatchTraining, Member
+from fedcore.tasks.batched.training import BatchTraining, PendingClient
 from fedcore.tasks.batched.witness import CHANGED, Witness, has_code_between_steps, replacing
 from fedcore.tasks.torch import TorchTask
 
@@ -58,7 +58,7 @@ class _Kind(NamedTuple):
 class _Waiting(NamedTuple):
     client: Any
     task: TorchTask
-    member: Member
+    member: PendingClient
     own_optimizer: AbstractContextManager[None]
     """Keeps training in turn from calling an optimizer factory that may have state a second time."""
 
@@ -111,7 +111,7 @@ class BatchTrainer:
                 self._explain(error)
                 yield client
                 continue
-            waiting.setdefault(kind, []).append(_Waiting(client, task, Member(recipe, work), own_optimizer))
+            waiting.setdefault(kind, []).append(_Waiting(client, task, PendingClient(recipe, work), own_optimizer))
             count, size = count + 1, size + (recipe.data_bytes or 0) + kind.modules.nbytes
             if count == _WAITING_CLIENTS or size >= _WAITING_BYTES:
                 if count == 1:
@@ -162,7 +162,7 @@ class BatchTrainer:
         return recipe._replace(forward=forward, loss=loss)
 
     def _results(
-        self, kind: _Kind, recipe: Recipe, witness: Witness, members: list[Member], weights: Weights
+        self, kind: _Kind, recipe: Recipe, witness: Witness, members: list[PendingClient], weights: Weights
     ) -> Iterator[list[TrainedAhead | None]]:
         """Yield the results of each batch, until one cannot be trained."""
         try:

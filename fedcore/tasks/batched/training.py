@@ -34,7 +34,7 @@ _MAX_TRACES = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class PendingClient:
     """A client that is about to train."""
 
     recipe: Recipe
@@ -44,7 +44,7 @@ class Member:
 class _Progress:
     """A client's position in its batches."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: PendingClient) -> None:
         self.recipe, self._round = member.recipe, member.work.round
         self._indices = Batches(self.recipe.samples, self.recipe.batch_size, member.work.epochs, member.work.seed)
         self._loaded = self.recipe.load(self._indices, member.work.seed)
@@ -72,7 +72,7 @@ class _Progress:
         return 1.0 if schedule is None else schedule(self._round - 1 + self.done / len(self._indices))
 
 
-class _Rows:
+class _StackRows:
     """Some rows of the stacks, in ascending order."""
 
     def __init__(self, rows: list[int], device: torch.device) -> None:
@@ -141,7 +141,7 @@ class BatchTraining:
         saved = self._trace(step.batch, shapes(step.batch)).saved_bytes * min(samples, self._recipe.batch_size) // step.count
         return tensors + 2 * saved  # the activations, and their gradients
 
-    def train(self, members: Sequence[Member]) -> list[TrainedAhead | None]:
+    def train(self, members: Sequence[PendingClient]) -> list[TrainedAhead | None]:
         """Return each client's result; None if it is not finite, or if the work was superseded. Larger clients should come first."""
         clients, size = list(map(_Progress, members)), len(members)
         stacks = {
@@ -180,7 +180,7 @@ class BatchTraining:
         loss_sums: Tensor,
     ) -> None:
         """Train the clients in these rows of the stacks on their next batches."""
-        chosen = _Rows(rows, loss_sums.device)
+        chosen = _StackRows(rows, loss_sums.device)
         tensors = {name: chosen.read(values) for name, values in stacks.items()}
         losses, gradients = self._gradients(clients, tensors)
         self._adjust(gradients, tensors)
