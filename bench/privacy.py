@@ -24,7 +24,7 @@ from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
 from fedcore.protocol.messages import DEFAULT_DELTA
 from fedcore.report.run_directory import MODEL
-from fedcore.tasks import Context, PrivateSteps, TorchTask, Work
+from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, Work
 from fedcore.tasks.mnist.cnn import task as mnist_task
 
 if TYPE_CHECKING:
@@ -119,12 +119,11 @@ def _scores(dtype: torch.dtype, rows: int, noise: float, by_patient: bool, sourc
     each weight is one trial.
     """
     canaries = np.repeat(np.arange(_CANARIES), rows)
-    task = TorchTask(
+    task = PrivateTorchTask(
         module=lambda: torch.nn.Linear(2 * _CANARIES, 1, bias=False, dtype=dtype),
         optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
         loss=lambda output, _target: -100 * output.mean(),
         train_data=(torch.eye(2 * _CANARIES, dtype=dtype)[canaries],),
-        private=True,
     )
     patients = canaries if by_patient else None
     steps = PrivateSteps(len(canaries), _CANARIES, _RATE, _STEPS, 1.0, noise, partial(add_noise, source=source), patients, source)

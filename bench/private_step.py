@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from bench.figures import machine, spread, tell
 from fedcore.privacy.noise import add_noise
-from fedcore.tasks import PrivateSteps, TorchTask, Work
+from fedcore.tasks import PrivateSteps, PrivateTorchTask, Work
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -58,7 +58,7 @@ _MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int, int]] = 
 def measure_private_step(model: str, repeats: int, steps: int | None = None, threads: int = 1) -> dict[str, Any]:
     """Time DP-SGD in FedCore and in the faster mode of Opacus, in turn, on Poisson batches of the same sizes.
 
-    FedCore's time is that of a whole ``TorchTask.train``, with its setup and checks. Both sides sample and load their batches in the
+    FedCore's time is that of a whole ``PrivateTorchTask.train``, with its setup and checks. Both sides sample and load their batches in the
     same way, which is faster than the data loader of Opacus.
     """
     torch.set_num_threads(threads)
@@ -68,7 +68,7 @@ def measure_private_step(model: str, repeats: int, steps: int | None = None, thr
     torch.manual_seed(0)
     data = torch.randn(20 * batch_size, *shape), torch.randint(10, (20 * batch_size,))
     optimizer = partial(torch.optim.SGD, lr=_LEARNING_RATE)
-    task = TorchTask(module=module, optimizer=optimizer, loss=nn.CrossEntropyLoss(), train_data=data, private=True, device="cpu")
+    task = PrivateTorchTask(module=module, optimizer=optimizer, loss=nn.CrossEntropyLoss(), train_data=data, device="cpu")
     weights = task.initial_weights(0)
 
     def plan(noise: float, count: int, seed: int) -> PrivateSteps:

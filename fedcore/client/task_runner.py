@@ -157,7 +157,7 @@ class TaskRunner:
         self._eval_patients = None
         with self._user_code("creating the task"):
             if plan is not None and self._eval_records > 0 and not hasattr(self._task, evaluate):
-                raise NotPrivateError("privacy.metrics needs the metrics of each record; add evaluate_records() to the task")
+                raise NotPrivateError("privacy.metrics needs the metrics of each record; use PrivateTorchTask, or add evaluate_records()")
             if plan is not None and plan.unit == "patient":
                 patients = self._number_patients("patients", samples)
                 self._eval_patients = self._number_patients("eval_patients", eval_samples) if self._eval_records > 0 else None
@@ -198,7 +198,7 @@ class TaskRunner:
         given = getattr(self._task, method)() if hasattr(self._task, method) else None
         if given is None or np.shape(given) != (records,):
             raise NotPrivateError(
-                f"privacy.unit: patient needs one ID for each record; pass {method}= to TorchTask, or add {method}() to the task"
+                f"privacy.unit: patient needs one ID for each record; pass {method}= to PrivateTorchTask, or add {method}() to the task"
             )
         return np.unique(np.asarray(given), return_inverse=True)[1]
 

@@ -72,7 +72,7 @@ def open_budget(
             raise AccountingError(f"this {'task' if batch_size else 'worker'} trains only with differential privacy; set spec.privacy")
         return None
     if batch_size < 1:
-        raise AccountingError("the job has spec.privacy, but its task adds no noise; use TorchTask(private=True) or work.private")
+        raise AccountingError("the job has spec.privacy, but its task adds no noise; use PrivateTorchTask or work.private")
     if options.epsilon_ceiling is not None and welcome.privacy.unit != options.ceiling_unit:
         raise AccountingError(f"this worker's privacy budget is for each {options.ceiling_unit}; set spec.privacy.unit to that")
     return PrivacyBudget(options, welcome, samples, batch_size, rounded, patients)

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from fedcore.scripts.state import ScriptModel
-from fedcore.tasks.torch import from_state, hash_tensors, to_state
 from fedcore.tasks.torch_precision import half_precision_parameters
+from fedcore.tasks.torch_state import from_state, hash_tensors, to_state
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

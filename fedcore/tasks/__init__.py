@@ -21,6 +21,7 @@
 `Trained`               result of ``train``
 `Evaluated`             result of ``evaluate``
 `TorchTask`             a complete task from a PyTorch module, an optimizer, a loss and data
+`PrivateTorchTask`      the same with differential privacy
 `from_state`            for a training loop of your own: returns the tensors of a PyTorch module as arrays
 `to_state`              the inverse: copies arrays to the tensors of a module
 `Batches`               indices of the samples in each batch, in an order that depends on a seed
@@ -83,6 +84,7 @@ __all__ = [
     "Partition",
     "PoolsData",
     "PrivateSteps",
+    "PrivateTorchTask",
     "Schema",
     "Task",
     "TorchTask",
@@ -106,7 +108,9 @@ __all__ = [
 if TYPE_CHECKING:
     from fedcore.tasks.schema import Schema
     from fedcore.tasks.tables import read_table, site_table
-    from fedcore.tasks.torch import TorchTask, from_state, to_state
+    from fedcore.tasks.torch import TorchTask
+    from fedcore.tasks.torch_private_task import PrivateTorchTask
+    from fedcore.tasks.torch_state import from_state, to_state
 else:
     # Imported lazily: PyTorch takes seconds to import and may not be installed.
     _LATER = {
@@ -114,8 +118,9 @@ else:
         "read_table": "tables",
         "site_table": "tables",
         "TorchTask": "torch",
-        "from_state": "torch",
-        "to_state": "torch",
+        "PrivateTorchTask": "torch_private_task",
+        "from_state": "torch_state",
+        "to_state": "torch_state",
     }
 
     def __getattr__(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Clipped per-sample gradients for ``TorchTask(private=True)``.
+"""Clipped per-sample gradients for `PrivateTorchTask`.
 
 The model and the loss see each record as a batch of one, so no record can affect another's gradient. Splitting a batch gradient with hooks,
 as Opacus does by default, cannot guarantee this: a class-weighted loss or a mean over tokens divides by a number that depends on all

@@ -21,6 +21,7 @@ from fedcore.simulation import runner
 from fedcore.tasks.batched import trainer, training
 from fedcore.tasks.task import Context, Work, creating_task
 from fedcore.tasks.torch import TorchTask
+from fedcore.tasks.torch_private_task import PrivateTorchTask
 from fedcore.tensors.request import EXTRA, REQUEST, Call, RequestFile
 from fedcore.tensors.weights_file import WeightsFile
 from support.clients import options, train, welcome
@@ -445,10 +446,10 @@ def test_what_a_module_has_cached_in_earlier_rounds_does_not_change_the_batches(
 
 
 def test_private_tasks_train_in_turn():
-    reasons, tasks = [], [entrypoint(private=True)(Context(index, 8, 0)) for index in range(2)]
+    reasons, tasks = [], [entrypoint(PrivateTorchTask)(Context(index, 8, 0)) for index in range(2)]
     ready = trainer.BatchTrainer(lambda reason, _: reasons.append(reason)).train([(task, task, Work(1, 0, 1)) for task in tasks], {})
     assert [task.trained_ahead for task in ready] == [None, None]
-    assert set(reasons) == {"the task has private=True"}
+    assert set(reasons) == {"the task overrides _steps()"}
 
 
 @pytest.mark.parametrize("extra", [False, True])

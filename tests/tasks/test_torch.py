@@ -8,9 +8,8 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402  # after the check that there is one
 from torch.nn import functional  # noqa: E402
 
-from fedcore.tasks import Batches, Context, Work  # noqa: E402
+from fedcore.tasks import Batches, Context, TorchTask, Work, from_state, to_state  # noqa: E402  # noqa: E402
 from fedcore.tasks.task import creating_task  # noqa: E402
-from fedcore.tasks.torch import TorchTask, from_state, to_state  # noqa: E402
 from fedcore.tensors.weights_file import WeightsFile  # noqa: E402
 
 pytestmark = pytest.mark.torch

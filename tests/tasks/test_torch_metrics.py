@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from fedcore import metrics
 from fedcore.client.metrics import read_evaluation
-from fedcore.tasks import Evaluated, TorchTask
+from fedcore.tasks import Evaluated, PrivateTorchTask, TorchTask
 from fedcore.tasks.errors import TaskSetupError
 from support.scored_task import predictions, tokens
 
@@ -22,9 +22,9 @@ DATA = LOGITS, LABELS.float()
 AUC = roc_auc_score(LABELS, LOGITS)
 
 
-def make(given, data=DATA, loss=functional.binary_cross_entropy_with_logits, batch_size=7, **more):
+def make(given, data=DATA, loss=functional.binary_cross_entropy_with_logits, batch_size=7, kind=TorchTask, **more):
     options = {"module": nn.Identity, "optimizer": None, "train_data": None, "eval_data": data, "eval_batch_size": batch_size}
-    return TorchTask(**options, loss=loss, metrics=given, **more)
+    return kind(**options, loss=loss, metrics=given, **more)
 
 
 @pytest.mark.parametrize("batch_size", [3, 1000])
@@ -91,7 +91,7 @@ def test_a_function_gets_padded_batches_and_the_mean_of_scalars():
 
 
 def test_a_private_task_gives_means_and_the_scores_of_the_auc_for_each_record():
-    values = make(["roc_auc", "accuracy", "f1"], (LOGITS[:20], LABELS[:20].float())).evaluate_records({})
+    values = make(["roc_auc", "accuracy", "f1"], (LOGITS[:20], LABELS[:20].float()), kind=PrivateTorchTask).evaluate_records({})
     assert values.keys() == {"roc_auc", "accuracy", "loss"}
     np.testing.assert_array_equal(values["roc_auc"], np.column_stack([LABELS[:20], LOGITS[:20]]))
 

@@ -1,4 +1,4 @@
-"""``TorchTask(private=True)``: one record changes a step by at most the clip, whatever the model and the loss."""
+"""`PrivateTorchTask`: one record changes a step by at most the clip, whatever the model and the loss."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional
 
 from fedcore.privacy.noise import add_noise
-from fedcore.tasks import Context, PrivateSteps, TorchTask, Work, from_state, to_state
+from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, TorchTask, Work, from_state, to_state
 from fedcore.tasks.errors import NotPrivateError
 from fedcore.tasks.task import creating_task
 from support.noise import RecordedNoise
@@ -79,7 +79,7 @@ class Unreadable(list):
 
 
 def make(module=network, data=(INPUTS, LABELS), loss=functional.cross_entropy, **more):
-    return TorchTask(module=module, optimizer=lambda p: torch.optim.SGD(p, lr=1), loss=loss, train_data=data, private=True, **more)
+    return PrivateTorchTask(module=module, optimizer=lambda p: torch.optim.SGD(p, lr=1), loss=loss, train_data=data, **more)
 
 
 def flat(weights):
@@ -326,9 +326,15 @@ def test_the_metrics_of_the_records_average_to_those_of_the_rest_if_one_raises()
     assert {name: own[1:].mean() for name, own in values.items()} == pytest.approx(rest.evaluate(weights).metrics)
 
 
+def test_a_plain_task_refuses_private_steps_instead_of_training_without_noise():
+    task = TorchTask(module=network, optimizer=torch.optim.Adam, loss=functional.cross_entropy, train_data=(INPUTS, LABELS))
+    with pytest.raises(NotPrivateError, match="use PrivateTorchTask"):
+        step(task)
+
+
 def test_a_kept_optimizer_state_has_only_the_noisy_gradients():
-    options = {"module": network, "loss": functional.cross_entropy, "train_data": (INPUTS, LABELS), "private": True}
-    task = TorchTask(optimizer=lambda p: torch.optim.SGD(p, lr=1, momentum=0.5), keep_optimizer_state=True, **options)
+    options = {"module": network, "loss": functional.cross_entropy, "train_data": (INPUTS, LABELS)}
+    task = PrivateTorchTask(optimizer=lambda p: torch.optim.SGD(p, lr=1, momentum=0.5), keep_optimizer_state=True, **options)
     first = step(task, noise=1.0, mechanism=add_noise)
     assert np.abs(first).max() > 1
     assert step(task, mechanism=lambda total, *_: 0 * total) == pytest.approx(first / 2, abs=1e-4)

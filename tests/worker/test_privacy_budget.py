@@ -208,7 +208,7 @@ def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_pat
 @pytest.mark.parametrize(
     ("plan", "more", "said"),
     [
-        (BY_PATIENT, {}, r"pass patients= to TorchTask, or add patients\(\)"),
+        (BY_PATIENT, {}, r"pass patients= to PrivateTorchTask, or add patients\(\)"),
         (BY_PATIENT, {"patients": lambda: [1, 2]}, "one ID for each record"),
         (WITH_METRICS, {"eval_samples": lambda: 5, "evaluate": None}, r"add evaluate_records\(\)"),
     ],

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from fedcore.tasks.batched.errors import NotBatchableError
 from fedcore.tasks.task import Context
-from fedcore.tasks.torch import hash_tensors
+from fedcore.tasks.torch_state import hash_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable

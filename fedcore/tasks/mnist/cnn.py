@@ -11,6 +11,7 @@ from torch.nn import functional
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.mnist.settings import check, load_shares, read_settings
 from fedcore.tasks.torch import TorchTask
+from fedcore.tasks.torch_private_task import PrivateTorchTask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,7 +29,8 @@ def task(context: Context) -> TorchTask:
     def optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr=settings.learning_rate, momentum=settings.momentum)
 
-    return TorchTask(
+    task_class = PrivateTorchTask if context.private else TorchTask
+    return task_class(
         module=DigitsNet,
         optimizer=optimizer,
         loss=functional.cross_entropy,
@@ -36,7 +38,6 @@ def task(context: Context) -> TorchTask:
         eval_data=_tensors(validation),
         batch_size=settings.batch_size,
         proximal_mu=settings.proximal_mu,
-        private=context.private,
     )
 
 

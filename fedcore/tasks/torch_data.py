@@ -1,0 +1,93 @@
+"""The training and validation data of a `TorchTask`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from fedcore.tasks.errors import TaskSetupError
+
+Data: TypeAlias = "Sequence[Tensor] | Any"
+"""Tensors or arrays with the samples along the first axis, (input, ..., target); or anything with a length whose items are samples, such as
+a `torch.utils.data.Dataset`, a Hugging Face dataset or a list.
+"""
+
+
+class TensorColumns:
+    """Samples in memory: tensors, by position or name, with the samples along the first axis."""
+
+    def __init__(self, columns: Mapping[str, Any] | Sequence[Any]) -> None:
+        self._named = isinstance(columns, Mapping)
+        items = columns.items() if isinstance(columns, Mapping) else enumerate(columns)
+        self._columns = {name: torch.as_tensor(column) for name, column in items}
+        lengths = {name: len(column) for name, column in self._columns.items()}
+        if len(set(lengths.values())) > 1:
+            raise TaskSetupError("the tensors of a dataset have different numbers of samples", str(lengths))
+
+    @classmethod
+    def join(cls, parts: Sequence[Any]) -> TensorColumns | None:
+        """Return the samples of all parts, if all are in memory and their samples have the same shapes."""
+        if not all(isinstance(part, cls) for part in parts):
+            return None
+        columns = {name: [part._columns[name] for part in parts] for name in parts[0]._columns}  # noqa: SLF001 - of the same class
+        if any(len({tensor.shape[1:] for tensor in tensors}) > 1 for tensors in columns.values()):
+            return None
+        joined = {name: torch.cat(tensors) for name, tensors in columns.items()}
+        return cls(joined if parts[0]._named else list(joined.values()))  # noqa: SLF001 - as above
+
+    @property
+    def nbytes(self) -> int:
+        """Total size of the tensors in bytes."""
+        return sum(column.numel() * column.element_size() for column in self._columns.values())
+
+    def __len__(self) -> int:
+        return len(next(iter(self._columns.values())))
+
+    def __getitem__(self, indices: Any) -> Any:
+        indices = torch.as_tensor(indices)  # PyTorch takes several times as long with an array
+        batch = {name: column[indices] for name, column in self._columns.items()}
+        return batch if self._named else tuple(batch.values())
+
+
+class LazyData:
+    """Training or validation data, created when it is first needed."""
+
+    def __init__(self, source: Data | Callable[[], Data]) -> None:
+        self._source = source
+        self._data: Any = None
+
+    def get(self) -> Any:
+        """Return the samples: `TensorColumns` if they are tensors or arrays, and otherwise the dataset itself."""
+        if self._data is None:
+            data = self._source() if callable(self._source) else self._source
+            if isinstance(data, TensorDataset):
+                data = data.tensors
+            parts = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, (tuple, list)) else []
+            in_memory = isinstance(data, tuple) or (parts and all(isinstance(part, (Tensor, np.ndarray)) for part in parts))
+            self._data = TensorColumns(data) if in_memory else data
+        return self._data
+
+    def __len__(self) -> int:
+        try:
+            return len(self.get())
+        except TypeError as error:
+            raise TaskSetupError(f"the dataset {type(self._data).__name__} has no length; use one with __len__ and __getitem__") from error
+
+
+def to_device(value: Any, device: torch.device) -> Any:
+    """Return a batch, or a loss with its class weights, on a device."""
+    if hasattr(value, "to"):
+        return value.to(device)
+    if isinstance(value, partial):
+        return partial(value.func, *to_device(value.args, device), **to_device(value.keywords, device))
+    if isinstance(value, Mapping):
+        return {name: to_device(part, device) for name, part in value.items()}
+    if isinstance(value, (tuple, list)):
+        return [to_device(part, device) for part in value]
+    return value
