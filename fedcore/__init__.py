@@ -1,19 +1,28 @@
 """FedCore: federated learning with a declared quorum, an exact average, and rounds that survive failures.
 
-Import only these names. All others may change without notice.
+The public API consists of the names in ``__all__`` of this package and of the modules below. Everything else is private, and may change
+without notice.
 
-===================== ============================================================================
-`fedcore.run`         trains a model on this computer, from a notebook, a script or a program
-`fedcore.Run`         a run on this computer: its rounds, its weights, and its job for a cluster
-`fedcore.RunError`    raised if a run cannot start, or fails
-`fedcore.epochs`      lets the loop of a training script take part in a job
-`fedcore.log`         reports metrics from inside that loop
-`fedcore.federate`    lets a trainer of Hugging Face, Lightning or Keras take part in a job
-`fedcore.tasks`       everything needed to write a task; its documentation lists the names
-`fedcore.__version__` version of FedCore, with a checksum of its sources
-===================== ============================================================================
+=========================== ======================================================================
+`fedcore.tasks`             write a task: a worker's data, and how it trains and evaluates a model
+`fedcore.tasks.mnist`       the demo tasks and their data
+`fedcore.strategy`          write a strategy: the server's side of an algorithm
+`fedcore.metrics`           metrics that equal those of the pooled data
+`fedcore.models.regression` regression and survival analysis from a formula
+`fedcore.models.boosting`   gradient-boosted trees
+=========================== ======================================================================
 
-A tracker needs no import: it is any class with the methods of `fedcore.report.trackers.protocol.Tracker`.
+============= =========================================================================
+`run`         trains a model on this computer, from a notebook, a script or a program
+`Run`         a run on this computer: its rounds, its weights, and its job for a cluster
+`RunError`    raised if a run cannot start, or fails
+`epochs`      lets the loop of a training script take part in a job
+`log`         reports metrics from inside that loop
+`federate`    lets a trainer of Hugging Face, Lightning or Keras take part in a job
+`__version__` version of FedCore, with a checksum of its sources
+============= =========================================================================
+
+A tracker needs no import: it is any class with the methods that docs/trackers.md describes.
 """
 
 from fedcore.version import build_version as _build_version

@@ -5,7 +5,7 @@ from itertools import pairwise
 import numpy as np
 
 from fedcore.tasks import Batches, Context, Evaluated, Parameters, Trained, Weights, Work, checked_by, parse_partition
-from fedcore.tasks.mnist.dataset import load_mnist
+from fedcore.tasks.mnist import load_mnist
 
 SIZES = (784, 200, 200, 10)
 LAYERS = range(len(SIZES) - 1)

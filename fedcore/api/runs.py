@@ -79,7 +79,7 @@ def run(
     report: bool = True,
     wait: bool = True,
 ) -> Run:
-    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run`` does.
+    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run`` does. See docs/notebook.md for examples.
 
     Parameters
     ----------
@@ -93,17 +93,17 @@ def run(
         Methods of the task that the strategy calls. By default, only ``train``.
     job : dict or path
         Content of a job file, or its path, for settings that have no argument here. The arguments override its values.
-    workers, rounds
+    workers, rounds : int, optional
         Numbers of workers and rounds. Without a job, 4 and 10.
-    epochs
+    epochs : float, optional
         Passes over a worker's data in each round; may be a fraction.
-    quorum
+    quorum : int, optional
         Percentage of the workers whose updates a round needs.
-    seed
+    seed : int, optional
         Random seed.
-    parameters
+    parameters : mapping, optional
         Parameters of the task. It receives them as strings.
-    run_dir
+    run_dir : path or str, optional
         Directory for the run's files. A run in it continues if it was interrupted, has failed, or is given more rounds.
         The task's code may change only after a failure.
         Default: ``runs/<UTC>-<job>``.
@@ -112,8 +112,15 @@ def run(
     wait : bool
         Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. The run stops if this process ends.
 
+    Returns
+    -------
+    Run
+        The run, which has succeeded unless ``wait`` is false.
+
     Raises
     ------
+    TypeError
+        There is neither a task nor a job, or ``task`` is a task instead of a function that creates one.
     RunError
         The job is invalid or has failed, or ``run_dir`` contains a run of different code.
     KeyboardInterrupt
@@ -169,6 +176,13 @@ class Run:
     ----------
     run_dir : path or str
         Its run directory, ``latest`` for the newest one in ``runs/``, or an ``s3://`` location, which is copied to ``runs/``.
+    process : subprocess.Popen, optional
+        The process that carries out the run. Only `fedcore.run` passes it.
+
+    Attributes
+    ----------
+    run_dir : Path
+        The run directory on this computer (docs/run-directory.md).
     """
 
     def __init__(self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None) -> None:
@@ -176,7 +190,12 @@ class Run:
         self._process = process  # holds the lifeline pipe; the run stops when it closes
 
     def wait(self) -> Run:
-        """Show the progress until the run has ended, and return the run. An interrupt stops it; it can be resumed from its directory.
+        """Show the progress until the run has ended. An interrupt stops the run; it can be resumed from its directory.
+
+        Returns
+        -------
+        Run
+            This run.
 
         Raises
         ------
@@ -232,9 +251,28 @@ class Run:
         return _read_weights(self.run_dir / BEST_MODEL)
 
     def load_into(self, module: Module, *, partial: bool = False, best: bool = False) -> Module:
-        """Copy `weights`, or with ``best`` `best_weights`, into a PyTorch module, and return it.
+        """Copy the global model into a PyTorch module.
 
-        With ``partial``, the module may have extra tensors, which keep their values.
+        Parameters
+        ----------
+        module : torch.nn.Module
+            The module to modify.
+        partial : bool, default False
+            Whether the module may have extra tensors, which keep their values.
+        best : bool, default False
+            Whether to copy `best_weights` instead of `weights`.
+
+        Returns
+        -------
+        torch.nn.Module
+            The same module.
+
+        Raises
+        ------
+        ValueError
+            Names or shapes differ from the module's.
+        RunError
+            ``best`` is true, but the run has no best model.
         """
         from fedcore.tasks import to_state
 
@@ -247,7 +285,18 @@ class Run:
         return self.run_dir / RESULTS
 
     def job_yaml(self, image: str | None = None) -> str:
-        """Return the job for ``kubectl apply``. ``image`` is the workers' image, which must contain the task."""
+        """Return this run's job as a manifest for ``kubectl apply``.
+
+        Parameters
+        ----------
+        image : str, optional
+            The workers' container image, which must contain the task. By default, the job's own.
+
+        Returns
+        -------
+        str
+            A FederatedJob in YAML.
+        """
         job = load_job(self.run_dir / JOB, [] if image is None else [("spec.workers.image", image)])
         module = job.spec.task.worker_entrypoint.partition(":")[0]
         file = self.run_dir / f"{MODULE}.py"

@@ -1,15 +1,6 @@
 """The built-in metrics. Arguments are in scikit-learn's order, and may be arrays, lists or PyTorch tensors.
 
-Classifiers
------------
-``y_true`` has class labels from 0, of shape (n,) or (n, d1, ...). Labels of -100 are ignored, as by PyTorch's losses. ``y_pred`` is one of:
-
-- floats of shape (n, classes) or (n, classes, d1, ...), or with the classes along the last axis: a score for each class;
-- floats of the shape of ``y_true``: the score of class 1 in a binary problem;
-- integers or bools of the shape of ``y_true``: predicted labels.
-
-``from_logits`` says whether scores are logits or probabilities. It is never guessed: a function that needs it raises an error without it.
-If a prediction is NaN, the statistic is undefined.
+Whether scores are logits or probabilities is never guessed: a function that needs ``from_logits`` raises an error without it.
 """
 
 from __future__ import annotations
@@ -35,18 +26,71 @@ _MAX_LOGIT = 64.0
 
 
 def mean(values: ArrayLike) -> Statistic:
-    """Return the mean of per-sample values of any shape, such as losses."""
+    """Compute the mean of per-sample values, such as losses.
+
+    Parameters
+    ----------
+    values : array-like
+        Floats, integers or bools of any shape.
+
+    Returns
+    -------
+    Statistic
+        Their sum and their number. Undefined if a value is not finite.
+
+    Raises
+    ------
+    MetricInputError
+        The values are not numbers.
+
+    Examples
+    --------
+    >>> (mean([1.0, 2.0]) + mean([6.0])).value()
+    3.0
+    """
     array = _array(values)
     return from_numbers("ratio", array.sum(dtype=np.float64), array.size)
 
 
 def ratio(numerator: float, denominator: float) -> Statistic:
-    """Return the sum of all numerators divided by the sum of all denominators, such as errors per word."""
+    """Compute the sum of all numerators divided by the sum of all denominators, such as errors per word.
+
+    Parameters
+    ----------
+    numerator, denominator : float
+        The two terms for this batch or site.
+
+    Returns
+    -------
+    Statistic
+        Both terms. Undefined if one is not finite.
+
+    Examples
+    --------
+    >>> (ratio(1, 2) + ratio(0, 8)).value()
+    0.1
+    """
     return from_numbers("ratio", float(numerator), float(denominator))
 
 
 def total(value: float) -> Statistic:
-    """Return the sum of a number over all batches and sites, such as a count of events."""
+    """Compute the sum of a number over all batches and sites, such as a count of events.
+
+    Parameters
+    ----------
+    value : float
+        The number for this batch or site.
+
+    Returns
+    -------
+    Statistic
+        The number. Undefined if it is not finite.
+
+    Examples
+    --------
+    >>> (total(2) + total(3)).value()
+    5.0
+    """
     return from_numbers("total", float(value))
 
 
@@ -54,44 +98,165 @@ def total(value: float) -> Statistic:
 
 
 def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Return the fraction of correct predictions. The module's docstring gives shapes and dtypes.
+    """Compute the fraction of correct predictions.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+
+    Returns
+    -------
+    Statistic
+        The numbers of correct predictions and of samples. Undefined if a prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, or ``from_logits`` is missing for binary scores.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> accuracy([0, 1, 1, 0], [-2.0, 0.5, -0.1, -1.0], from_logits=True).value()
+    0.75
     """
     decided = _decide(y_true, y_pred, from_logits=from_logits)
     return UNDEFINED if decided is None else mean(decided.labels == decided.predicted)
 
 
 def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
-    """Return the precision of class 1, or its macro average if there are more than two classes.
+    """Compute the precision of class 1, or its macro average if there are more than two classes.
 
-    Shapes, dtypes and errors are those of `confusion_matrix`.
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+    num_classes : int, optional
+        Required for predicted labels of more than two classes, because a site may lack some of them.
+
+    Returns
+    -------
+    Statistic
+        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> precision([0, 1, 0], [1, 1, 0]).value()
+    0.5
     """
     return _count_by_class("precision", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
 
 
 def recall(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
-    """Return the recall (sensitivity) of class 1, or its macro average. Shapes, dtypes and errors are those of `confusion_matrix`."""
-    return _count_by_class("recall", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
+    """Compute the recall (sensitivity) of class 1, or its macro average if there are more than two classes.
 
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+    num_classes : int, optional
+        Required for predicted labels of more than two classes, because a site may lack some of them.
 
-def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
-    """Return the F1 score of class 1, or its macro average. Shapes, dtypes and errors are those of `confusion_matrix`."""
-    return _count_by_class("f1", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
-
-
-def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
-    """Return the confusion matrix of up to 128 classes, with a row for each true class. The module's docstring gives shapes and dtypes.
-
-    Predicted labels of more than two classes need ``num_classes``, because a site may lack some of them.
+    Returns
+    -------
+    Statistic
+        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label is out of range, or ``from_logits`` is missing for binary scores.
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> recall([0, 1, 0], [1, 1, 0]).value()
+    1.0
+    """
+    return _count_by_class("recall", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
+
+
+def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
+    """Compute the F1 score of class 1, or its macro average if there are more than two classes.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+    num_classes : int, optional
+        Required for predicted labels of more than two classes, because a site may lack some of them.
+
+    Returns
+    -------
+    Statistic
+        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> round(f1([0, 1, 0], [1, 1, 0]).value(), 3)
+    0.667
+    """
+    return _count_by_class("f1", _decide(y_true, y_pred, from_logits=from_logits), num_classes)
+
+
+def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
+    """Compute the confusion matrix of up to 128 classes, with a row for each true class.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+    num_classes : int, optional
+        Required for predicted labels of more than two classes, because a site may lack some of them.
+
+    Returns
+    -------
+    Statistic
+        The counts. `Statistic.detail` returns the matrix; there is no single value. Undefined if a prediction is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> confusion_matrix([0, 1, 0], [1, 1, 0]).detail()["matrix"]
+    [[1, 1], [0, 1]]
     """
     if (decided := _decide(y_true, y_pred, from_logits=from_logits)) is None:
         return UNDEFINED
@@ -100,29 +265,104 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
 
 
 def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Return the area under the ROC curve; for up to 64 classes, its one-vs-rest macro average.
+    """Compute the area under the ROC curve; for 3 to 64 classes, its one-vs-rest macro average.
 
-    The statistic is a histogram of the logits. For two classes it has 8,192 bins, which are 0.0012 wide around 0 and 0.036 at a logit of
-    30. Records in one bin count as ties. The module's docstring gives shapes and dtypes.
+    Scores are counted in a histogram of their logits. For two classes it has 8,192 bins, which are 0.0012 wide around 0 and 0.036 at a
+    logit of 30. Records in one bin count as ties.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_score : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
+        1 in a binary problem.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        The histogram. `Statistic.detail` returns the curve. Undefined if a score is NaN.
 
     Raises
     ------
     MetricInputError
         The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    Each site ranks its own records perfectly, but the pooled ranking has an error:
+
+    >>> first = roc_auc([0, 1], [0.1, 0.3], from_logits=False)
+    >>> second = roc_auc([0, 1], [0.6, 0.9], from_logits=False)
+    >>> first.value(), second.value(), (first + second).value()
+    (1.0, 1.0, 0.75)
     """
     return _histogram("roc_auc", y_true, y_score, from_logits=from_logits)
 
 
 def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Return the average precision, without interpolation. Bins, shapes, dtypes and errors are those of `roc_auc`."""
+    """Compute the average precision without interpolation; for 3 to 64 classes, its one-vs-rest macro average.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_score : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
+        1 in a binary problem.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        A histogram with the bins of `roc_auc`. Undefined if a score is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> average_precision([0, 1], [0.8, 0.4], from_logits=False).value()
+    0.5
+    """
     return _histogram("average_precision", y_true, y_score, from_logits=from_logits)
 
 
 def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Return the expected calibration error over ten bins of equal width, and the calibration curve.
+    """Compute the expected calibration error over ten bins of equal width, and the calibration curve.
 
     With more than two classes, it is that of the most probable class (Guo, Pleiss, Sun and Weinberger, On Calibration of Modern Neural
-    Networks, ICML 2017, arXiv:1706.04599). Shapes, dtypes and errors are those of `roc_auc`.
+    Networks, ICML 2017, arXiv:1706.04599).
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,) or (n, d1, ...)
+        Class labels, integers from 0. Labels of -100 are ignored, as by PyTorch's losses.
+    y_score : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the score of class
+        1 in a binary problem.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        Sums for each bin. `Statistic.detail` returns the curve. Undefined if a score is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> calibration([0, 1], [0.75, 0.75], from_logits=False).value()
+    0.25
     """
     labels, scores = _flatten(y_true, y_score)
     if (logits := _class_logits(labels, scores, from_logits=from_logits)) is None:
@@ -152,9 +392,32 @@ def labeled_logits(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool |
 
 
 def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Return the mean Dice score over all images and foreground classes. Empty true masks are left out, as in MONAI.
+    """Compute the mean Dice score over all images and foreground classes. Empty true masks are left out, as in MONAI.
 
-    ``y_true`` has the shape (n, d1, ...), with class 0 as the background. Predictions, dtypes and errors are those of `accuracy`.
+    Parameters
+    ----------
+    y_true : array-like of shape (n, d1, ...)
+        The class of each pixel as an integer, with 0 for the background. Labels of -100 are ignored.
+    y_pred : array-like
+        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the shape of ``y_true``, the float score of
+        class 1 in a binary problem, or the predicted label as an integer or bool.
+    from_logits : bool, optional
+        Whether scores are logits or probabilities. Required for a single score per sample, whose threshold is then 0 or 0.5.
+
+    Returns
+    -------
+    Statistic
+        The sum of the scores and their number. Undefined if a prediction is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        The shapes do not match, a label or probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> dice([[0, 1, 1, 0]], [[0, 0, 1, 1]]).value()
+    0.5
     """
     if (decided := _decide(y_true, y_pred, from_logits=from_logits)) is None:
         return UNDEFINED
@@ -169,15 +432,31 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
 
 
 def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
-    """Return the exponential of the mean cross-entropy per token.
+    """Compute the exponential of the mean cross-entropy per token.
 
-    ``y_true`` has integers of shape (n, tokens), of which -100 is ignored, and ``logits`` floats of shape (n, tokens, vocabulary). For a
-    causal language model, pass ``labels[:, 1:]`` and ``logits[:, :-1]``.
+    For a causal language model, pass ``labels[:, 1:]`` and ``logits[:, :-1]``.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n, tokens)
+        Token IDs, integers from 0. Labels of -100 are ignored.
+    logits : array-like of shape (n, tokens, vocabulary)
+        Unnormalized log-probabilities, as floats.
+
+    Returns
+    -------
+    Statistic
+        The sum of the cross-entropies and the number of tokens. Undefined if that sum is not finite.
 
     Raises
     ------
     MetricInputError
         The shapes do not match, or a label is out of range.
+
+    Examples
+    --------
+    >>> round(perplexity([[3]], [[[0.0, 0.0, 0.0, 0.0]]]).value(), 6)
+    4.0
     """
     truth, scores = _array(y_true), _array(logits)
     if scores.shape[:-1] != truth.shape:
@@ -192,24 +471,54 @@ def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
 
 
 def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
-    """Return the root mean squared error. Both arrays have floats of the same shape, apart from axes of length 1.
+    """Compute the root mean squared error, in the unit of the targets.
+
+    Parameters
+    ----------
+    y_true, y_pred : array-like
+        Targets and predictions, as floats of the same shape apart from axes of length 1.
+
+    Returns
+    -------
+    Statistic
+        The sum of the squared errors and their number. Undefined if a value is not finite.
 
     Raises
     ------
     MetricInputError
         The shapes do not match.
+
+    Examples
+    --------
+    >>> rmse([1.0, 2.0], [4.0, 5.0]).value()
+    3.0
     """
     truth, predicted = _pair(y_true, y_pred)
     return from_numbers("rmse", np.square(truth - predicted).sum(), truth.size)
 
 
 def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
-    """Return the coefficient of determination of one output. Both arrays have floats of shape (n,) or (n, 1).
+    """Compute the coefficient of determination of one output.
+
+    Parameters
+    ----------
+    y_true, y_pred : array-like of shape (n,) or (n, 1)
+        Targets and predictions, as floats.
+
+    Returns
+    -------
+    Statistic
+        The sum of the squared errors, and the moments of the targets. Undefined if a value is not finite.
 
     Raises
     ------
     MetricInputError
         The shapes do not match, or there are several outputs.
+
+    Examples
+    --------
+    >>> r2([1.0, 2.0, 3.0], [1.0, 2.0, 4.0]).value()
+    0.5
     """
     truth, predicted = _pair(y_true, y_pred)
     if truth.size != len(truth):

@@ -27,11 +27,20 @@ _SHAPE = re.compile(r"([a-z_0-9]{1,32})/([0-9]{1,4})")
 
 @dataclass(frozen=True, slots=True)
 class Statistic:
-    """Counts or sums from which a metric is computed. Create one with a function of `fedcore.metrics`, and add with ``+`` or ``sum``."""
+    """Counts or sums from which a metric is computed. Create one with a function of `fedcore.metrics`, and add with ``+`` or ``sum``.
+
+    Attributes
+    ----------
+    kind : str
+        Which counts or sums it holds, such as ``"f1"`` or ``"ratio"``.
+    classes : int, default 0
+        Number of classes; 0 if the kind has none.
+    entries : dict of int to int
+        The entries that are not zero, by position. Real numbers are in fixed point, so that sums are exact.
+    """
 
     kind: str
     classes: int = 0
-    """Number of classes; 0 if the kind has none."""
     entries: Entries = field(default_factory=dict, repr=False)
 
     def __add__(self, other: object) -> Statistic:
@@ -43,7 +52,18 @@ class Statistic:
         return self if other == 0 else NotImplemented
 
     def value(self, min_support: int = 0) -> float | None:
-        """Return the metric, or None if it is undefined, such as the AUC of one class, or rests on fewer than ``min_support`` records."""
+        """Compute the metric.
+
+        Parameters
+        ----------
+        min_support : int, default 0
+            For the AUC and the average precision: the minimum number of positives, and of negatives.
+
+        Returns
+        -------
+        float or None
+            None if the metric is undefined, such as the AUC of a single class, or has less support than ``min_support``.
+        """
         kind = KINDS[self.kind]
         if kind.value is None or (min_support and kind.support is not None and kind.support(self.entries, self.classes) < min_support):
             return None
@@ -85,7 +105,23 @@ class Statistic:
 
     @classmethod
     def from_text(cls, text: str) -> Self:
-        """Parse the result of `to_text`. Raise `ValueError` if its form is wrong; `is_valid` checks the entries."""
+        """Parse a statistic from a message. `is_valid` checks its entries.
+
+        Parameters
+        ----------
+        text : str
+            The result of `to_text`.
+
+        Returns
+        -------
+        Statistic
+            The statistic.
+
+        Raises
+        ------
+        ValueError
+            The text is malformed, or names an unknown kind.
+        """
         shape, _, listed = text.rpartition("/")
         match = _SHAPE.fullmatch(shape)
         kind = None if match is None else KINDS.get(match[1])

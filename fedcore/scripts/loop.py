@@ -85,6 +85,17 @@ def epochs(
     TaskSetupError
         In a job: an argument is of another kind, the script has a second such loop, the job has more epochs than ``count`` although
         there is a learning rate scheduler, or the first epoch leaves a dict of arrays unchanged.
+
+    Examples
+    --------
+    >>> import fedcore
+    >>> import numpy as np
+    >>> model = {"w": np.zeros(1)}
+    >>> for epoch in fedcore.epochs(3, model, samples=100):
+    ...     model["w"] += 0.5 * (1 - model["w"])
+    ...     fedcore.log(loss=(1 - model["w"][0]) ** 2)
+    >>> model
+    {'w': array([0.875])}
     """
     job = current_job()
     if job is None:

@@ -49,6 +49,51 @@ def run_in_process(
     """Run a strategy with these tasks, all of which answer in every round. It has the checks and the arithmetic of a job.
 
     Errors of the strategy and of the tasks pass through, so that a debugger can stop in them.
+
+    Parameters
+    ----------
+    strategy : callable (StrategyContext) -> Strategy
+        A subclass of `Strategy`, or a `chain`.
+    tasks : sequence of Task
+        One task for each client, at least one. The first one provides the initial weights.
+    rounds : int, default 100
+        Maximum number of rounds, as ``spec.rounds``.
+    parameters, task_parameters : mapping of str to str, optional
+        The parameters in the `StrategyContext`.
+    epochs : float, default 1.0
+        The value of ``work.epochs`` in every round.
+    seed : int, default 0
+        As ``spec.seed``.
+
+    Returns
+    -------
+    InProcessRun
+        ``weights``, the final arrays by name; ``rounds``, how many were run; ``message``, that of `Done`; ``files``, the result files by
+        name; and ``metrics``, the strategy's own metrics by round.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from fedcore.strategy import Done, Request, Strategy
+    >>> from fedcore.tasks import client_method
+    >>> class Site:
+    ...     def __init__(self, ages):
+    ...         self.ages = np.array(ages)
+    ...
+    ...     def samples(self):
+    ...         return len(self.ages)
+    ...
+    ...     @client_method
+    ...     def add_ages(self, weights, work):
+    ...         return {"total": self.ages.sum(keepdims=True)}
+    >>> class MeanAge(Strategy):
+    ...     def request(self, state, round):
+    ...         return Request("add_ages", reply={"total": np.zeros(1)}, reduce="sum")
+    ...
+    ...     def update(self, state, replies):
+    ...         return Done({"mean": replies["total"] / replies.samples})
+    >>> run_in_process(MeanAge, [Site([30.0, 40.0]), Site([80.0])]).weights
+    {'mean': array([50.])}
     """
     methods = tuple(list_methods(tasks[0]))
     order = StepOrder("", dict(parameters or {}), dict(task_parameters or {}), methods, seed, rounds, len(tasks))

@@ -33,9 +33,24 @@ class FedAvg(Strategy):
 
 
 def chain(*stages: Callable[[StrategyContext], Strategy]) -> Callable[[StrategyContext], Strategy]:
-    """Return an entrypoint that runs strategies in sequence. Each starts from the ``weights`` of the previous one's `Done`.
+    """Run strategies in sequence. Each starts from the ``weights`` of the previous one's `Done`.
 
     ``spec.rounds`` limits their rounds together. The job fails if it is reached before the last strategy has begun.
+
+    Parameters
+    ----------
+    *stages : callable (StrategyContext) -> Strategy
+        Subclasses of `Strategy`, or functions that create one.
+
+    Returns
+    -------
+    callable (StrategyContext) -> Strategy
+        An entrypoint for ``spec.strategy.entrypoint``.
+
+    Raises
+    ------
+    TypeError
+        There is no stage.
     """
     if not stages:
         raise TypeError("chain() needs at least one strategy")

@@ -8,6 +8,7 @@
 `Finishes`              an optional method, to keep or use the final model: ``finish``
 `TracksAccepted`        an optional method, to commit files after an update has counted: ``accepted``
 `HasRoles`              an optional method, to name the tensors that are not trained: ``roles``
+`HasFingerprint`        an optional method, to check that workers agree on what is not sent: ``fingerprint``
 `TrainsPrivately`       an optional method, for differential privacy: ``private_batch_size``
 `HasPatients`           optional methods, to protect patients instead of records: ``patients``, ``eval_patients``
 `EvaluatesRecords`      an optional method, for metrics with differential privacy: ``evaluate_records``
@@ -36,6 +37,9 @@
 `read_table`            reads a CSV or Parquet file, or a folder of them, in the format that the site has declared
 `site_table`            returns the path of a worker's table
 `Schema`                the columns of all sites, as written by `fedcore stats`; encodes a table identically at every site
+`TaskSetupError`        raised if a model or dataset does not fit these classes and functions
+`TableError`            raised if a table is ambiguous, or does not fit its declared format
+`NotPrivateError`       raised if a model cannot be trained with differential privacy
 ======================= ======================================================================================
 """
 
@@ -46,7 +50,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.errors import DeclinedError, InvalidParameterError
+from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TableError, TaskSetupError
 from fedcore.tasks.methods import client_method
 from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.partition import Partition, evaluation_share, parse_partition, partition_by_column
@@ -58,6 +62,7 @@ from fedcore.tasks.task import (
     Evaluates,
     EvaluatesRecords,
     Finishes,
+    HasFingerprint,
     HasPatients,
     HasRoles,
     PoolsData,
@@ -77,16 +82,20 @@ __all__ = [
     "Evaluates",
     "EvaluatesRecords",
     "Finishes",
+    "HasFingerprint",
     "HasPatients",
     "HasRoles",
     "InvalidParameterError",
+    "NotPrivateError",
     "Parameters",
     "Partition",
     "PoolsData",
     "PrivateSteps",
     "PrivateTorchTask",
     "Schema",
+    "TableError",
     "Task",
+    "TaskSetupError",
     "TorchTask",
     "TracksAccepted",
     "Trained",

@@ -132,6 +132,19 @@ def checked_by(check: Callable[[Context], object]) -> Callable[[Entrypoint], Ent
     check : callable (Context) -> object
         Raises `fedcore.tasks.InvalidParameterError` if the job cannot work. It gets the context of worker 0; ``data_dir`` is None if the
         data is not on this machine.
+
+    Returns
+    -------
+    callable
+        A decorator that returns the entrypoint itself.
+
+    Examples
+    --------
+    >>> from fedcore.tasks import Parameters
+    >>> def learning_rate(context):
+    ...     return Parameters(context.parameters).number("learningRate", 0.1, above=0)
+    >>> @checked_by(learning_rate)
+    ... def task(context): ...
     """
 
     def decorate(entrypoint: Entrypoint) -> Entrypoint:

@@ -85,8 +85,13 @@ class TaskSetupError(ValueError):
 class TableError(TaskSetupError):
     """A table is ambiguous, or does not fit its declared format.
 
-    ``detail`` is the whole text. ``message`` leaves the site, so it has no values, and gives the position of a column instead of its name:
-    if a file has no header, the names may be a record.
+    Parameters
+    ----------
+    message : str
+        What is wrong. It leaves the site, so it has no values, and gives the position of a column instead of its name: if a file has no
+        header, the names may be a record.
+    detail : str
+        The full explanation, which is shown only at the site.
     """
 
     def __str__(self) -> str:

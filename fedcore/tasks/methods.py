@@ -13,10 +13,29 @@ _MARK = "_fedcore_client_method"
 
 
 def client_method(method: _Method) -> _Method:
-    """Let strategies call a method of a task. No other method but ``train`` can be called, whatever a coordinator asks for.
+    """Let strategies call a method of a task. Apart from ``train``, a coordinator can call no other method for a strategy.
 
-    The method takes ``(weights, work)``, like `Task.train`. It returns a dict of arrays with the names, shapes and dtypes that the request
-    describes, or a `Trained` with such a dict. It may raise `DeclinedError`.
+    Parameters
+    ----------
+    method : callable (self, weights, work)
+        Takes the arguments of `Task.train`. It returns a dict of arrays with the names, shapes and dtypes that the request describes, or a
+        `Trained` with such a dict. It may raise `DeclinedError`.
+
+    Returns
+    -------
+    callable
+        The same method.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> class Site:
+    ...     def samples(self):
+    ...         return 3
+    ...
+    ...     @client_method
+    ...     def count(self, weights, work):
+    ...         return {"rows": np.array([self.samples()])}
     """
     setattr(method, _MARK, True)
     return method

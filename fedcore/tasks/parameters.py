@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 class Parameters:
     """Typed access to the task parameters. Read each with one call, then call `finish` to reject unknown ones.
 
-    All methods raise `InvalidParameterError`, which names the parameter and what is allowed.
+    Parameters
+    ----------
+    values : mapping of str to str
+        The parameters by name, such as `Context.parameters`.
 
     Examples
     --------
@@ -31,8 +34,8 @@ class Parameters:
     >>> parameters.finish()
     Traceback (most recent call last):
     ...
-    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.momentun: unknown parameter (did you mean "momentum"?); \
-    allowed: learningRate, momentum
+    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.momentun: unknown parameter (did you mean "momentum"?);     allowed:
+    learningRate, momentum
     """
 
     def __init__(self, values: Mapping[str, str]) -> None:
@@ -40,19 +43,74 @@ class Parameters:
         self._known: list[str] = []
 
     def text(self, name: str, default: str) -> str:
-        """Return a parameter as a string."""
+        """Read a string.
+
+        Parameters
+        ----------
+        name : str
+            Name of the parameter.
+        default : str
+            Value to use if the job does not set it.
+
+        Returns
+        -------
+        str
+            The value.
+        """
         self._known.append(name)
         return self._values.get(name, default)
 
     def choice(self, name: str, default: str, allowed: Sequence[str]) -> str:
-        """Return a parameter that must be one of the ``allowed`` strings."""
+        """Read one of several strings.
+
+        Parameters
+        ----------
+        name : str
+            Name of the parameter.
+        default : str
+            Value to use if the job does not set it.
+        allowed : sequence of str
+            The valid values.
+
+        Returns
+        -------
+        str
+            The value.
+
+        Raises
+        ------
+        InvalidParameterError
+            The value is not in ``allowed``.
+        """
         value = self.text(name, default)
         if value not in allowed:
             raise InvalidParameterError(name, value, " | ".join(allowed))
         return value
 
     def number(self, name: str, default: float, *, above: float = -math.inf, at_least: float = -math.inf, below: float = math.inf) -> float:
-        """Return a parameter as a finite number within the bounds."""
+        """Read a finite number.
+
+        Parameters
+        ----------
+        name : str
+            Name of the parameter.
+        default : float
+            Value to use if the job does not set it.
+        above, below : float, optional
+            Exclusive lower and upper bound.
+        at_least : float, optional
+            Inclusive lower bound.
+
+        Returns
+        -------
+        float
+            The value.
+
+        Raises
+        ------
+        InvalidParameterError
+            The value is not a finite number within the bounds.
+        """
         text = self.text(name, repr(default))
         bounds = (("above", above), ("of at least", at_least), ("below", below))
         allowed = f"a number {' and '.join(f'{word} {bound:g}' for word, bound in bounds if math.isfinite(bound))}".rstrip()
@@ -65,7 +123,29 @@ class Parameters:
         return value
 
     def integer(self, name: str, default: int, *, at_least: int, at_most: int | None = None) -> int:
-        """Return a parameter as an integer within the bounds."""
+        """Read an integer.
+
+        Parameters
+        ----------
+        name : str
+            Name of the parameter.
+        default : int
+            Value to use if the job does not set it.
+        at_least : int
+            Inclusive lower bound.
+        at_most : int, optional
+            Inclusive upper bound.
+
+        Returns
+        -------
+        int
+            The value.
+
+        Raises
+        ------
+        InvalidParameterError
+            The value is not an integer within the bounds.
+        """
         text = self.text(name, str(default))
         allowed = f"a whole number of at least {at_least}" if at_most is None else f"a whole number from {at_least} to {at_most}"
         try:
@@ -77,7 +157,13 @@ class Parameters:
         return value
 
     def finish(self) -> None:
-        """Raise an error for the first parameter that was not read; its name is probably mistyped."""
+        """Check that every parameter has been read.
+
+        Raises
+        ------
+        InvalidParameterError
+            A parameter has not been read, so its name is probably mistyped.
+        """
         for name, value in self._values.items():
             if name not in self._known:
                 similar = difflib.get_close_matches(name, self._known, n=1)

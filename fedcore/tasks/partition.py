@@ -45,21 +45,43 @@ _MIN_DIRICHLET_SAMPLES = 10
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """A partitioning scheme; ``kind`` is ``random``, ``iid``, ``dirichlet`` or ``shards``."""
+    """A scheme that divides one dataset among the workers. Create it with `parse_partition`, which explains the kinds.
+
+    Attributes
+    ----------
+    kind : {"random", "iid", "dirichlet", "shards"}
+        The scheme.
+    alpha : float, default 0.0
+        For ``dirichlet``: the concentration, above 0.
+    shards : int, default 0
+        For ``shards``: the number of shards per worker.
+    """
 
     kind: str
     alpha: float = 0.0
     shards: int = 0
-    """Number of shards per worker."""
 
     def check(self, *, samples: int, replicas: int) -> None:
-        """Raise an `InvalidParameterError` if there are fewer samples than shards."""
+        """Check that there are enough samples for the shards.
+
+        Parameters
+        ----------
+        samples : int
+            Number of samples that the job uses.
+        replicas : int
+            Number of workers.
+
+        Raises
+        ------
+        InvalidParameterError
+            There are fewer samples than shards.
+        """
         if self.shards * replicas > samples:
             problem = f"{samples} samples cannot be cut into {self.shards} shards for each of {replicas} workers"
             raise InvalidParameterError("partition", f"shards({self.shards})", f"shards(K) with K up to {samples // replicas}", problem)
 
     def share(self, labels: NDArray[Any], *, samples: int, index: int, replicas: int, seed: int) -> Indices:
-        """Return one worker's sample indices in ascending order, as an int64 array of shape (k,).
+        """Select one worker's samples.
 
         Parameters
         ----------
@@ -73,6 +95,18 @@ class Partition:
             Number of workers.
         seed : int
             ``spec.seed``.
+
+        Returns
+        -------
+        ndarray of shape (k,), int64
+            Indices into ``labels``, in ascending order.
+
+        Raises
+        ------
+        ValueError
+            ``index`` or ``samples`` is out of range.
+        InvalidParameterError
+            There are fewer samples than shards.
         """
         if not 0 <= index < replicas <= samples <= len(labels):
             raise ValueError(f"cannot give worker {index} of {replicas} a share of {samples} samples from {len(labels)}")
@@ -86,12 +120,35 @@ class Partition:
 
 
 def parse_partition(text: str) -> Partition:
-    """Return the partition for the value of a parameter ``partition``.
+    """Create a partitioning scheme from the value of a task parameter ``partition``.
+
+    Parameters
+    ----------
+    text : str
+        One of the following.
+
+        - ``iid``: disjoint random subsets of equal size.
+        - ``random``: overlapping random subsets, of 0.5 to 1.5 times that size.
+        - ``dirichlet(ALPHA)``: disjoint subsets with different class proportions. A small ALPHA gives each worker few classes.
+        - ``shards(K)``: disjoint subsets with about K classes each.
+
+    Returns
+    -------
+    Partition
+        The scheme.
 
     Raises
     ------
     InvalidParameterError
-        The value is none of the kinds above, ALPHA is not a number above 0, or K is not a whole number above 0.
+        The text is none of these, ALPHA is not a number above 0, or K is not a whole number above 0.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> labels = np.array([0, 1, 0, 1, 0, 1])
+    >>> own = parse_partition("shards(1)").share(labels, samples=6, index=0, replicas=2, seed=0)
+    >>> len(own), len(set(labels[own]))
+    (3, 1)
     """
     if text in {"random", "iid"}:
         return Partition(text)
@@ -174,7 +231,27 @@ def _is_missing(value: Any) -> bool:
 
 
 def evaluation_share(samples: int, *, index: int, replicas: int) -> Indices:
-    """Return one worker's test indices, as an int64 array of shape (k,). The subsets are disjoint and cover the whole test set."""
+    """Select one worker's part of a test set. The parts are disjoint and cover the whole set.
+
+    Parameters
+    ----------
+    samples : int
+        Size of the test set.
+    index : int
+        The worker, 0 to ``replicas - 1``.
+    replicas : int
+        Number of workers.
+
+    Returns
+    -------
+    ndarray of shape (k,), int64
+        Indices in ascending order.
+
+    Examples
+    --------
+    >>> evaluation_share(10, index=1, replicas=4).tolist()
+    [1, 5, 9]
+    """
     return np.arange(index, samples, replicas, dtype=np.int64)
 
 

@@ -39,27 +39,54 @@ class PrivateSteps:
 
     With ``privacy.unit: patient``, a batch has all records of the sampled patients, and each patient contributes the mean of their
     clipped gradients. The training code is the same.
+
+    Attributes
+    ----------
+    samples : int
+        Number of local training records.
+    batch_size : int
+        Expected number of records or patients in a batch, by which sums are divided. The actual number is random and must stay secret.
+    sampling_rate : float
+        Probability that a given record or patient is included in a batch.
+    steps : int
+        Number of batches, across all epochs of the round.
+    clip : float
+        Maximum L2 norm of a per-sample gradient, across all tensors.
+    noise_multiplier : float
+        Standard deviation of the noise that is added to a sum, divided by the sum's sensitivity.
+    mechanism : callable (total, clip, noise_multiplier) -> ndarray
+        Adds the noise to a sum. The worker supplies it.
+    patients : ndarray of shape (samples,) or None
+        The patient of each record, as integers from 0 without gaps. None if the unit is the record.
+    source : callable (int) -> bytes
+        Returns the random bytes for sampling.
+    first_error : Exception or None
+        The first error that was passed to `skip`.
+
+    Examples
+    --------
+    The ``train`` method of a linear regression:
+
+    >>> import numpy as np
+    >>> from fedcore.tasks import Trained
+    >>> def train(self, weights, work):
+    ...     for batch in work.private:
+    ...         inputs, targets = self.inputs[batch], self.targets[batch]
+    ...         gradients = (inputs @ weights["w"] - targets)[:, np.newaxis] * inputs  # one row for each record
+    ...         weights["w"] -= 0.1 * work.private.noisy_mean(work.private.clipped_sum(gradients))
+    ...     return Trained(weights, len(self.targets))
     """
 
     samples: int
-    """Number of local training records."""
     batch_size: int
-    """Expected number of records or patients in a batch, by which sums are divided. The actual number is random and must stay secret."""
     sampling_rate: float
-    """Probability that a given record or patient is included in a batch."""
     steps: int
     clip: float
-    """Maximum L2 norm of a per-sample gradient, across all tensors."""
     noise_multiplier: float
-    """Standard deviation of the noise that is added to a sum, divided by the sum's sensitivity."""
     mechanism: Callable[[NDArray[np.float64], float, float], NDArray[np.float64]]
-    """Adds the noise, given a sum, ``clip`` and ``noise_multiplier``: `fedcore.privacy.noise.add_noise`."""
     patients: NDArray[np.intp] | None = None
-    """The patient of each record, numbered from 0 without gaps, of shape (samples,). None if the unit is the record."""
     source: Callable[[int], bytes] = os.urandom
-    """Returns the random bytes for sampling."""
     first_error: Exception | None = field(default=None, init=False)
-    """The first error that was passed to `skip`."""
     _batch: NDArray[np.int64] | None = field(default=None, init=False)
     _drawn: int = field(default=0, init=False)
     _released: int = field(default=0, init=False)
@@ -99,12 +126,19 @@ class PrivateSteps:
         Parameters
         ----------
         gradients : ndarray of shape (n, ...) and any float dtype, or a dict of such arrays by name
+            The gradient of each of the n records of the latest batch.
         indices : integer ndarray of shape (n,), optional
             The records, if they are only a part of the latest batch. The sums of all parts can be added.
 
         Returns
         -------
         float64 ndarray of shape (...), or a dict of such arrays
+            The sum over the records.
+
+        Raises
+        ------
+        NotPrivateError
+            There is not one gradient for each record.
         """
         if not isinstance(gradients, dict):
             return self.clipped_sum({"": gradients}, indices)[""]
@@ -145,7 +179,15 @@ class PrivateSteps:
         return np.where(finite, self.clip / np.maximum(norms, self.clip), 0.0) * self._shares[indices]
 
     def skip(self, index: int, error: Exception) -> None:
-        """Note that a record of this step has no gradient because of ``error``. Raising the error instead would reveal the record."""
+        """Leave a record out of this step, instead of raising an error that would reveal it.
+
+        Parameters
+        ----------
+        index : int
+            The record, 0 to ``samples - 1``.
+        error : Exception
+            Why it has no gradient. The first such error goes to the worker's own log.
+        """
         self._skipped.add(index)
         if self.first_error is None:
             self.first_error = error
@@ -153,8 +195,15 @@ class PrivateSteps:
     def noisy_mean(self, total: NDArray[Any] | dict[str, NDArray[Any]]) -> Any:
         """Add noise to a batch's sum of clipped gradients, and divide by the expected batch size. Call it once per batch.
 
-        ``total`` is a float64 array of any shape, or a dict of such arrays with all tensors. The result has the same form, and may be
-        converted to any dtype.
+        Parameters
+        ----------
+        total : float64 ndarray of any shape, or a dict of such arrays by name
+            The result of `clipped_sum`, with all tensors of the model.
+
+        Returns
+        -------
+        float64 ndarray, or a dict of such arrays
+            The gradient for the optimizer, with the shapes of ``total``. It may be converted to any dtype.
 
         Raises
         ------
@@ -171,9 +220,24 @@ class PrivateSteps:
         return {name: part.reshape(array.shape) for name, part, array in zip(total, parts, arrays, strict=True)}
 
     def flat_noisy_mean(self, total: NDArray[np.float64], dtype: type[np.floating[Any]]) -> NDArray[Any]:
-        """Do what `noisy_mean` does without copying the sum, and return an array of shape (values,) and the given dtype.
+        """Do what `noisy_mean` does, without copying the sum.
 
-        ``total`` is a finite float64 array of shape (values + 1,): the sum of all tensors, and a spare value that is overwritten.
+        Parameters
+        ----------
+        total : float64 ndarray of shape (values + 1,)
+            The sums of all tensors, which must be finite, followed by a spare value that is overwritten.
+        dtype : numpy floating type
+            The dtype of the result.
+
+        Returns
+        -------
+        ndarray of shape (values,)
+            The gradient for the optimizer.
+
+        Raises
+        ------
+        NotPrivateError
+            The batch already has its noise, or most records of the round were skipped.
         """
         if self._released >= self._drawn:
             raise NotPrivateError("only one noisy sum per batch is charged; pass all tensors to noisy_mean at once, as a dict")

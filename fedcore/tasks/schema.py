@@ -59,28 +59,76 @@ class Column(BaseModel):
 
 
 class Schema(BaseModel):
-    """Columns of all sites."""
+    """The columns of all sites' tables and their pooled statistics, with which every site encodes its table in the same way.
+
+    ``fedcore stats --schema`` writes it to a file. See docs/statistics.md.
+
+    Attributes
+    ----------
+    rows : tuple of int or None
+        Number of records in each table or job that was combined; None if there are too few to reveal it.
+    people : int, default 0
+        Number of people, added up over the sites.
+    sites : int, default 0
+        Number of sites.
+    columns : dict of str to Column
+        Each column by name: its ``kind``, ``count``, ``missing``, ``mean``, ``std``, ``quantiles`` and ``categories``.
+    outcome : tuple of str, or None
+        Columns to predict, which are not encoded; from ``fedcore stats --outcome``.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
     rows: tuple[int | None, ...]
-    """Number of records in each table or job that was combined; None if there are too few to reveal it."""
     people: int = 0
-    """Number of people, added up over the sites."""
     sites: int = 0
-    """Number of sites."""
     columns: dict[str, Column]
     outcome: tuple[str, ...] | None = None
-    """Columns to predict, which are no features; from ``fedcore stats --outcome``."""
 
     @classmethod
     def read(cls, path: Path) -> Schema:
-        """Read a schema that `fedcore stats` has written."""
+        """Read a schema that ``fedcore stats --schema`` has written.
+
+        Parameters
+        ----------
+        path : Path
+            The JSON file.
+
+        Returns
+        -------
+        Schema
+            Its content.
+
+        Raises
+        ------
+        OSError
+            The file cannot be read.
+        ValueError
+            It does not contain a schema.
+        """
         return cls.model_validate_json(path.read_bytes(), strict=False)
 
     @classmethod
     def combine(cls, summaries: Sequence[Summary], outcome: Sequence[str] = ()) -> Schema:
-        """Combine the summaries of tables, or of jobs. Raise ValueError if a name in ``outcome`` is not a column."""
+        """Pool the statistics of several tables or jobs, as ``fedcore stats`` does.
+
+        Parameters
+        ----------
+        summaries : sequence of Summary
+            The statistics of each table or job.
+        outcome : sequence of str, optional
+            Columns to predict.
+
+        Returns
+        -------
+        Schema
+            The columns that occur in any summary.
+
+        Raises
+        ------
+        ValueError
+            A name in ``outcome`` is not a column.
+        """
         names = dict.fromkeys(name for summary in summaries for name in summary.columns)
         _check_outcome(outcome, names)
         return cls(
@@ -92,7 +140,23 @@ class Schema(BaseModel):
         )
 
     def features(self, outcome: str | Sequence[str] | None = None) -> list[str]:
-        """Return the names of the columns that `encode` makes."""
+        """List the features that `encode` produces, in the order of its columns.
+
+        Parameters
+        ----------
+        outcome : str or sequence of str, optional
+            Columns to leave out, as in `encode`.
+
+        Returns
+        -------
+        list of str
+            The name of each number and date column, and ``NAME=CATEGORY`` for each category.
+
+        Raises
+        ------
+        ValueError
+            ``outcome`` is not in the schema.
+        """
         return [
             label
             for name, column in self._inputs(outcome).items()
@@ -100,7 +164,7 @@ class Schema(BaseModel):
         ]
 
     def encode(self, table: pl.DataFrame, outcome: str | Sequence[str] | None = None) -> NDArray[np.float32]:
-        """Encode a table without its outcome as a float32 array of shape (rows, features), identically at every site.
+        """Encode a table without its outcome as numbers, in the same way at every site.
 
         Numbers and dates are standardized with the pooled mean and standard deviation, and missing and infinite values become 0.
         Categories are one-hot encoded. Other columns are dropped.
@@ -108,9 +172,15 @@ class Schema(BaseModel):
         Parameters
         ----------
         table : polars.DataFrame
+            A site's rows, as from `read_table`. A column that it lacks is treated as missing in every row.
         outcome : str or sequence of str, optional
             Columns to leave out, in addition to the schema's own ``outcome``. If neither names any, a warning says so; pass ``()`` for
             a model without an outcome.
+
+        Returns
+        -------
+        ndarray of shape (rows, features), float32
+            `features` gives the names of the columns.
 
         Raises
         ------

@@ -25,25 +25,68 @@ Weights: TypeAlias = dict[str, NDArray[Any]]
 
 
 class Task(Protocol):
-    """Methods that every task has. The protocols below define the optional ones."""
+    """The methods that every task has. The other protocols of `fedcore.tasks` define optional ones.
+
+    A task need not inherit from any of them.
+
+    Examples
+    --------
+    A task that estimates the mean of the workers' values:
+
+    >>> import numpy as np
+    >>> from fedcore.tasks import Trained, Work
+    >>> class Mean:
+    ...     def __init__(self, values):
+    ...         self.values = np.array(values)
+    ...
+    ...     def samples(self):
+    ...         return len(self.values)
+    ...
+    ...     def initial_weights(self, seed):
+    ...         return {"mean": np.zeros(1)}
+    ...
+    ...     def train(self, weights, work):
+    ...         return Trained({"mean": self.values.mean(keepdims=True)}, self.samples())
+    >>> task = Mean([1.0, 2.0, 6.0])
+    >>> task.train(task.initial_weights(seed=0), Work(epochs=1, seed=0, round=1)).weights
+    {'mean': array([3.])}
+    """
 
     def samples(self) -> int | None:
         """Return the number of this worker's training samples, or None if only `Trained.samples` can tell."""
         ...
 
     def initial_weights(self, seed: int) -> Weights:
-        """Return the untrained model, as arrays by name, of any shape and of a float, integer or bool dtype.
-
-        It must depend only on ``seed``, because any client may be asked.
+        """Create the untrained model.
 
         In a job with ``task.initialWeights``, only the order of the names and the roles are used.
+
+        Parameters
+        ----------
+        seed : int
+            Random seed. The result must depend on nothing else, because any client may be asked.
+
+        Returns
+        -------
+        dict of str to ndarray
+            Arrays of any shape, with a float, integer or bool dtype.
         """
         ...
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Train on local data, starting from ``weights``, which may be modified in place.
+        """Train on local data.
 
-        The returned arrays must have the same names and shapes as ``weights``, and are converted to the same dtypes.
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The global model, with the names, shapes and dtypes of `initial_weights`. The arrays may be modified in place.
+        work : Work
+            The number of epochs, the seed and the round.
+
+        Returns
+        -------
+        Trained
+            Its arrays must have the same names and shapes as ``weights``, and are converted to the same dtypes.
         """
         ...
 
@@ -56,7 +99,18 @@ class Evaluates(Protocol):
         ...
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Evaluate ``weights`` on local validation data. They have the names, shapes and dtypes of `Task.initial_weights`."""
+        """Evaluate a model on local validation data.
+
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The model to evaluate, with the names, shapes and dtypes of `Task.initial_weights`.
+
+        Returns
+        -------
+        Evaluated
+            The number of validation samples, and the metrics.
+        """
         ...
 
 
@@ -66,10 +120,14 @@ class Finishes(Protocol):
     def finish(self, weights: Weights) -> None:
         """Use the final model: save it in `Context.state_dir`, or write predictions, for example.
 
-        ``weights`` has the names, shapes and dtypes of `Task.initial_weights`. This method is called on each live worker after the last
-        round, and must return within ``quorum.roundTimeoutSeconds``. If it raises, the job still succeeds, and its summary names the
-        worker. It is called again if the worker restarts before it returns or if ``rounds`` is increased meanwhile, so replace files
-        instead of appending to them.
+        This method is called on each live worker after the last round, and must return within ``quorum.roundTimeoutSeconds``. If it raises,
+        the job still succeeds, and its summary names the worker. It is called again if the worker restarts before it returns or if
+        ``rounds`` is increased meanwhile, so replace files instead of appending to them.
+
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The final global model, with the names, shapes and dtypes of `Task.initial_weights`.
         """
         ...
 
@@ -83,6 +141,11 @@ class TracksAccepted(Protocol):
         It is called before the next ``train``, ``evaluate`` or ``finish``, and may be called again after a restart. `Context.state` is then
         as that training left it. It is not called for an update that was rejected or dropped, with one exception: a late update is
         lost if the coordinator restarts before the next round closes. `Context.state` is then rolled back, but this call is not undone.
+
+        Parameters
+        ----------
+        round : int
+            The round whose update has counted, as in `Work.round`.
         """
         ...
 
@@ -134,11 +197,18 @@ class EvaluatesRecords(Protocol):
     """An optional method of a private task, which jobs with ``privacy.metrics`` call instead of `Evaluates.evaluate`."""
 
     def evaluate_records(self, weights: Weights) -> Mapping[str, ArrayLike]:
-        """Return each metric for each validation sample: floats or bool of shape (eval_samples,), NaN where a sample has no value.
+        """Compute each metric for each validation sample. A value must not depend on other samples.
 
-        ``roc_auc`` has the shape (eval_samples, 2) instead: the label, 0 or 1, and the logit.
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The model to evaluate, with the names, shapes and dtypes of `Task.initial_weights`.
 
-        A value must not depend on other samples. ``weights`` has the names, shapes and dtypes of `Task.initial_weights`.
+        Returns
+        -------
+        mapping of str to array-like of shape (eval_samples,)
+            Floats or bool by metric, with NaN where a sample has no value. ``roc_auc`` has the shape (eval_samples, 2) instead: the label,
+            0 or 1, and the logit.
         """
         ...
 
@@ -147,7 +217,13 @@ class PoolsData(Protocol):
     """An optional method of a task, with which a simulation trains on the pooled data (``evaluation.baselines``)."""
 
     def pool(self, others: Sequence[Any]) -> None:
-        """Add the training data of the other clients' tasks to this task's own. It is called on a new task, before any training."""
+        """Add the training data of the other clients' tasks to this task's own. It is called on a new task, before any training.
+
+        Parameters
+        ----------
+        others : sequence of Task
+            The tasks of the other clients, created by the same entrypoint.
+        """
         ...
 
 
@@ -182,42 +258,57 @@ class RegressionLimits:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """Argument of an entrypoint: the worker for which it creates the task."""
+    """Argument of an entrypoint: the worker for which it creates the task.
+
+    Attributes
+    ----------
+    index : int
+        Index of this worker, 0 to ``replicas - 1``; determines its partition of the data.
+    replicas : int
+        Number of workers that train, in the job file when this one registered.
+    seed : int
+        ``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the partitions are consistent.
+    parameters : mapping of str to str
+        ``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them.
+    data_dir : Path or None
+        Folder or file with the dataset, from ``FEDCORE_DATA`` or ``data.path`` in a site's policy.
+    state_dir : Path
+        This worker's private folder, readable only by its user. It survives restarts, for example to keep optimizers and scalers. A
+        `Context` created without it, as in tests, gets a temporary folder.
+    site_dir : Path or None
+        Folder that all jobs of a site share, from ``fedcore site run`` or ``--site-dir``.
+    statistics : StatisticsPolicy or None
+        What the site's policy lets `fedcore.tasks.statistics` reveal; None if it allows no statistics.
+    log : callable (str) -> None
+        Writes one line to the worker's log.
+    private : bool, default False
+        Whether the job has ``spec.privacy`` for records or patients; also on a worker that only evaluates, although it adds no noise.
+    state : dict of str to ndarray
+        Arrays of any shape by name that this client carries from round to round, such as personal layers or control variates. Changes made
+        in ``train`` are kept, also across restarts, only if that update counts; other changes are discarded. The dict is refilled before
+        each call, so read it there instead of keeping its arrays. What the entrypoint puts into it is the state before the first round.
+    job_dir : Path or None
+        Folder of the job file, if it is on this machine, as with ``fedcore run``.
+    regression : RegressionLimits or None
+        The thresholds of the site's policy for `fedcore.models.regression`; None if the worker has no policy.
+    planned_epochs : float or None
+        For a script: the job's rounds times its maximum number of epochs per round, when this worker registered.
+    """
 
     index: int
-    """Index of this worker, 0 to ``replicas - 1``; determines its partition of the data."""
     replicas: int
-    """Number of workers that train, in the job file when this one registered."""
     seed: int
-    """``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the partitions are consistent."""
     parameters: Mapping[str, str] = field(default_factory=dict)
-    """``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them."""
     data_dir: Path | None = None
-    """Folder or file with the dataset, from ``FEDCORE_DATA`` or ``data.path`` in a site's policy."""
     state_dir: Path = field(default_factory=temporary_state_dir)
-    """This worker's private folder, readable only by its user. It survives restarts, for example to keep optimizers and scalers. A
-    `Context` created without it, as in tests, gets a temporary folder.
-    """
     site_dir: Path | None = None
-    """Folder that all jobs of a site share, from ``fedcore site run`` or ``--site-dir``."""
     statistics: StatisticsPolicy | None = None
-    """What the site's policy lets `fedcore.tasks.statistics` reveal; None if it allows no statistics."""
     log: Callable[[str], None] = print
-    """Writes one line to the worker's log."""
     private: bool = False
-    """Whether the job has ``spec.privacy`` for records or patients; also on a worker that only evaluates, although it adds no noise."""
     state: Weights = field(default_factory=dict)
-    """Arrays of any shape by name that this client carries from round to round, such as personal layers or control variates.
-
-    Changes made in ``train`` are kept, also across restarts, only if that update counts; other changes are discarded. The dict is refilled
-    before each call, so read it there instead of keeping its arrays. What the entrypoint puts into it is the state before the first round.
-    """
     job_dir: Path | None = None
-    """Folder of the job file, if it is on this machine, as with ``fedcore run``."""
     regression: RegressionLimits | None = field(default=None, kw_only=True)
-    """The thresholds of the site's policy for `fedcore.models.regression`; None if the worker has no policy."""
     planned_epochs: float | None = field(default=None, kw_only=True)
-    """For a script: the job's rounds times its maximum number of epochs per round, when this worker registered."""
 
     @property
     def evaluate_only(self) -> bool:
@@ -245,51 +336,85 @@ def current_context() -> Context | None:
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """Argument of `Task.train`: how much to train, and in which round."""
+    """Argument of `Task.train`: how much to train, and in which round.
+
+    Attributes
+    ----------
+    epochs : float
+        Passes over the local data. Fractions are allowed: 0.5 ends after half of the data.
+    seed : int
+        For shuffling, dropout and so on. It is the same whenever this worker trains for this round of the job.
+    round : int
+        Number of the round, counted from 1.
+    superseded : callable () -> bool
+        Call it after every batch. If it returns true, return immediately: the result will not be used.
+    report : callable (float) -> None
+        Call it after every batch with the fraction of the work that is done, 0 to 1. Each call restarts ``task.stallSeconds``.
+    private : PrivateSteps or None
+        With ``spec.privacy``: the batches, clipping and noise for this round. They replace ``epochs``.
+    extra : dict of str to ndarray
+        With ``spec.strategy``: the request's arrays that are no part of the model, of any shape, by name.
+    config : mapping
+        With ``spec.strategy``: the request's JSON values, such as this round's learning rate.
+    """
 
     epochs: float
-    """Passes over the local data. Fractions are allowed: 0.5 ends after half of the data."""
     seed: int
-    """For shuffling, dropout and so on. It is the same whenever this worker trains for this round of the job."""
     round: int
     superseded: Callable[[], bool] = lambda: False
-    """Call it after every batch. If it returns true, return immediately: the result will not be used."""
     report: Callable[[float], None] = lambda _done: None
-    """Call it after every batch with the fraction of the work that is done, 0 to 1. Each call restarts ``task.stallSeconds``."""
     private: PrivateSteps | None = None
-    """With ``spec.privacy``: the batches, clipping and noise for this round. They replace ``epochs``."""
     extra: Weights = field(default_factory=dict)
-    """With ``spec.strategy``: the request's arrays that are no part of the model, of any shape, by name."""
     config: Mapping[str, Any] = field(default_factory=dict)
-    """With ``spec.strategy``: the request's JSON values, such as this round's learning rate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """Result of `Task.train`."""
+    """Result of `Task.train`.
+
+    Attributes
+    ----------
+    weights : dict of str to ndarray
+        The trained model, with the names and shapes of the given one.
+    samples : int
+        Number of local training samples, regardless of epochs. It is this update's weight in the mean.
+    loss : float or None
+        Mean training loss over all batches.
+    metrics : mapping of str to float
+        Up to 32 other metrics of this training by name. Their means, weighted by ``samples``, are reported as ``train_NAME``.
+    """
 
     weights: Weights
     samples: int
-    """Number of local training samples, regardless of epochs. It is this update's weight in the mean."""
     loss: float | None = None
-    """Mean training loss over all batches."""
     metrics: Mapping[str, Any] = field(default_factory=dict)
-    """Up to 32 other metrics of this training by name. Their means, weighted by ``samples``, are reported as ``train_NAME``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluated:
-    """Result of `Evaluates.evaluate`."""
+    """Result of `Evaluates.evaluate`.
+
+    Attributes
+    ----------
+    samples : int
+        Number of validation samples; 0 if the worker has none.
+    metrics : dict of str to float or Statistic
+        Up to 32 metrics by name, each a number or a `fedcore.metrics.Statistic`. Statistics are pooled over all sites. Numbers are averaged
+        with the weight ``samples``, and reported as a mean of sites. None and NaN are left out with a warning. After construction, this
+        dict holds each statistic's value on this site's data.
+    statistics : dict of str to Statistic
+        The statistics among the given metrics.
+
+    Examples
+    --------
+    >>> from fedcore import metrics
+    >>> Evaluated(samples=4, metrics={"loss": 0.3, "accuracy": metrics.accuracy([0, 1, 1, 0], [0, 1, 0, 0])})
+    Evaluated(samples=4, metrics={'loss': 0.3, 'accuracy': 0.75})
+    """
 
     samples: int
     metrics: dict[str, Any] = field(default_factory=dict)
-    """Up to 32 metrics by name, each a number or a `fedcore.metrics.Statistic`.
-
-    Statistics are pooled over all sites. Numbers are averaged with the weight ``samples``, and reported as a mean of sites. None and NaN
-    are left out with a warning. After construction, this dict holds each statistic's value on this site's data.
-    """
     statistics: dict[str, Statistic] = field(default_factory=dict, repr=False)
-    """The statistics among the given metrics."""
 
     def __post_init__(self) -> None:
         given = {name: value for name, value in self.metrics.items() if isinstance(value, Statistic)}

@@ -1,6 +1,5 @@
 """Pooled metrics equal scikit-learn's on the predictions of all sites together."""
 
-import doctest
 import math
 
 import numpy as np
@@ -165,10 +164,6 @@ def test_nonsense_from_a_worker_has_no_value(text):
     statistic = Statistic.from_text(text)
     statistic.detail()
     assert statistic.value() is None
-
-
-def test_the_example_in_the_docstring():
-    assert doctest.testmod(metrics) == (0, 3)
 
 
 @pytest.mark.parametrize("name", scored_task.OF_SCORES)

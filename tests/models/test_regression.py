@@ -14,9 +14,10 @@ from lifelines import CoxPHFitter, KaplanMeierFitter
 from lifelines.statistics import multivariate_logrank_test
 from sklearn.linear_model import LogisticRegression, Ridge
 
-from fedcore.models.regression import RegressionTask, strategy
+from fedcore.models.regression import strategy
 from fedcore.models.regression.categories import pack_categories, unpack_categories
 from fedcore.models.regression.settings import read_settings
+from fedcore.models.regression.site import RegressionTask
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError

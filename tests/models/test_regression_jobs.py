@@ -11,7 +11,7 @@ import statsmodels.formula.api as smf
 import yaml
 
 import fedcore.cli
-from fedcore.models.regression import RegressionTask
+from fedcore.models.regression.site import RegressionTask
 from fedcore.tasks.methods import client_method
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario

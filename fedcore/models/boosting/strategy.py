@@ -38,6 +38,16 @@ class Boosting(Strategy):
 
     Its task is `BoostingTask`. It writes ``model.json`` for XGBoost. docs/boosting.md lists the parameters of both.
 
+    Parameters
+    ----------
+    context : StrategyContext
+        Its ``parameters`` are ``trees``, ``learningRate``, ``lambda``, ``gamma`` and ``minChildWeight``.
+
+    Raises
+    ------
+    StrategyError
+        One of these is invalid, or there is an unknown one.
+
     References
     ----------
     Chen and Guestrin, XGBoost: A Scalable Tree Boosting System, KDD 2016, arXiv:1603.02754.

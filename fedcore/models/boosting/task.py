@@ -41,6 +41,7 @@ class BoostingTask:
     Parameters
     ----------
     context : Context
+        The worker, its data, and the task's parameters.
     table : polars.DataFrame or None
         The site's rows. None: the file that the parameter ``table`` names.
 
@@ -76,7 +77,13 @@ class BoostingTask:
 
     @client_method
     def summarize(self, _weights: Weights, _work: Work) -> Weights:
-        """Return int64 and float64 sums, with the shapes of `summary_reply`."""
+        """Count the rows and categories, and sum a regression's target.
+
+        Returns
+        -------
+        dict of str to ndarray
+            int64 and float64 sums, with the shapes of `summary_reply`.
+        """
         options, reply = self._options, summary_reply(self._options)
         reply["rows"] += self.samples()
         reply["checksum"] += self._checksum, self._checksum**2
@@ -90,7 +97,18 @@ class BoostingTask:
 
     @client_method
     def count_categories(self, _weights: Weights, work: Work) -> Weights:
-        """Return the categories and their numbers of rows, as an int64 table with the shape of `table_shape`."""
+        """Count the rows of each category.
+
+        Parameters
+        ----------
+        work : Work
+            Its ``config`` has the size and the salt of the hash table.
+
+        Returns
+        -------
+        dict of str to ndarray
+            ``table``: the categories and their counts, int64 with the shape of `table_shape`.
+        """
         with _checking():
             size, words, salt = (int(work.config[name]) for name in ("categories", "words", "salt"))
             _require(0 <= size <= self._options.max_bins * len(self._options.named) and 0 <= words <= MAX_WORDS)
@@ -99,7 +117,18 @@ class BoostingTask:
 
     @client_method
     def count_values(self, _weights: Weights, work: Work) -> Weights:
-        """Count the values of the numeric features in the parts of the requested cells. Return int64 of shape (cells, parts)."""
+        """Count the values of the numeric features in the parts of the requested ranges.
+
+        Parameters
+        ----------
+        work : Work
+            Its ``extra`` has the ranges, and its ``config`` the step of their refinement.
+
+        Returns
+        -------
+        dict of str to ndarray
+            ``counts``: int64 of shape (ranges, parts).
+        """
         with _checking():
             step, sizes, counts = int(work.config["step"]), work.extra["sizes"], []
             for name, cells in zip(self._options.numeric, np.split(work.extra["cells"], np.cumsum(sizes)[:-1]), strict=True):
@@ -109,9 +138,19 @@ class BoostingTask:
 
     @client_method
     def histograms(self, weights: Weights, work: Work) -> Weights:
-        """Sum gradients and Hessians by node and bin. Return int64 of shape (nodes, bins of all features, 2), in the requested units.
+        """Sum gradients and Hessians by node and bin.
 
-        ``weights`` has the finished trees, and ``work.extra`` the growing ones, the nodes to describe and the bin edges.
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The finished trees.
+        work : Work
+            Its ``extra`` has the growing trees, the nodes to describe, the bin edges and the units of the sums.
+
+        Returns
+        -------
+        dict of str to ndarray
+            ``histograms``: int64 of shape (nodes, bins of all features, 2).
         """
         rows, extra = self._training, work.extra
         with _checking():
@@ -135,9 +174,17 @@ class BoostingTask:
         return {"histograms": np.ascontiguousarray(sums.T).reshape(-1, width, 2)}
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Return pooled metrics of a model with the shapes and dtypes of `fedcore.models.boosting.trees`.
+        """Evaluate a model on the validation rows. Rows of a class that no training row has are left out.
 
-        Rows of a class that no training row has are left out.
+        Parameters
+        ----------
+        weights : dict of str to ndarray
+            The trees, with the shapes and dtypes of `fedcore.models.boosting.trees`.
+
+        Returns
+        -------
+        Evaluated
+            Pooled metrics.
         """
         rows = self._validation
         with _checking():

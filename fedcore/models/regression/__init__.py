@@ -32,12 +32,22 @@ if TYPE_CHECKING:
     from fedcore.strategy import Strategy, StrategyContext
     from fedcore.tasks.task import Context
 
-__all__ = ["KaplanMeier", "Regression", "RegressionTask", "strategy", "task"]
+__all__ = ["strategy", "task"]
 
 
 @checked_by(lambda context: read_settings(context.parameters))
 def task(context: Context) -> RegressionTask:
     """Create the task for this worker's table.
+
+    Parameters
+    ----------
+    context : Context
+        The worker, its data, and the parameters that docs/regression.md lists, such as ``formula``.
+
+    Returns
+    -------
+    Task
+        It answers the requests of `strategy` with sums over the table's rows.
 
     Raises
     ------
@@ -50,6 +60,22 @@ def task(context: Context) -> RegressionTask:
 
 
 def strategy(context: StrategyContext) -> Strategy:
-    """Create the strategy that the task's parameters ask for: curves, a regression, or one after the other."""
+    """Create the strategy that the task's parameters ask for: curves, a regression, or one after the other.
+
+    Parameters
+    ----------
+    context : StrategyContext
+        Its ``task_parameters`` have the formulas.
+
+    Returns
+    -------
+    Strategy
+        It writes its tables and plots to ``results/`` in the run directory.
+
+    Raises
+    ------
+    InvalidParameterError
+        A formula or another parameter is invalid.
+    """
     formulas = read_settings(context.task_parameters).formulas
     return chain(*(stage for stage in (KaplanMeier, Regression) if stage.part in formulas))(context)

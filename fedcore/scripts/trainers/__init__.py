@@ -20,6 +20,7 @@ def federate(trainer: _T) -> _T:
     Parameters
     ----------
     trainer : transformers.Trainer, lightning.Trainer or keras.Model
+        The object whose ``train()`` or ``fit()`` the script calls next.
 
     Returns
     -------

@@ -22,7 +22,23 @@ if TYPE_CHECKING:
 
 @checked_by(check)
 def task(context: Context) -> TorchTask:
-    """Create the task for one worker. By default learningRate is 0.05 and momentum 0.5; see `read_settings` for all parameters."""
+    """Create the PyTorch task for one worker. By default, learningRate is 0.05 and momentum 0.5.
+
+    Parameters
+    ----------
+    context : Context
+        The worker, and the parameters of the job, which `fedcore.tasks.mnist` lists.
+
+    Returns
+    -------
+    TorchTask
+        It trains a convolutional network; with differential privacy if the job has it.
+
+    Raises
+    ------
+    InvalidParameterError
+        A parameter is unknown or out of bounds, or the files of the full dataset are missing.
+    """
     settings = read_settings(context, learning_rate=0.05, momentum=0.5)
     train, validation = load_shares(context, settings)
 

@@ -65,7 +65,7 @@ class Mnist:
 
 @lru_cache(maxsize=1)  # a process may load it for many simulated clients
 def load_mnist(dataset: str = "shipped", data_dir: Path | None = None) -> Mnist:
-    """Return the images of a dataset.
+    """Load the MNIST images. The latest result is cached, so do not modify its arrays.
 
     Parameters
     ----------
@@ -75,12 +75,22 @@ def load_mnist(dataset: str = "shipped", data_dir: Path | None = None) -> Mnist:
         Folder of the full dataset: the four IDX files, compressed or not, in it or in ``MNIST/raw`` below it. None: torchvision downloads
         them to the folder for temporary files, once for all workers on the machine.
 
+    Returns
+    -------
+    Mnist
+        ``train`` and ``test``, each with ``images``, uint8 of shape (n, 28, 28), and ``labels``, uint8 of shape (n,).
+
     Raises
     ------
     MnistFilesError
         Files are missing or damaged, or there is neither a folder nor torchvision.
     MnistDownloadError
         The download failed.
+
+    Examples
+    --------
+    >>> load_mnist().train.images.shape[1:]
+    (28, 28)
     """
     if dataset == "shipped":
         with np.load(SHIPPED_FILE, allow_pickle=False) as arrays:

@@ -31,7 +31,23 @@ _EVAL_BATCH_SIZE = 1000
 
 @checked_by(check)
 def numpy_task(context: Context) -> DigitsPerceptron:
-    """Create the task for one worker. By default learningRate is 0.1 and momentum 0.9; see `read_settings` for all parameters."""
+    """Create the numpy task for one worker. By default, learningRate is 0.1 and momentum 0.9.
+
+    Parameters
+    ----------
+    context : Context
+        The worker, and the parameters of the job, which `fedcore.tasks.mnist` lists.
+
+    Returns
+    -------
+    Task
+        It trains a multilayer perceptron; with differential privacy if the job has it.
+
+    Raises
+    ------
+    InvalidParameterError
+        A parameter is unknown or out of bounds, or the files of the full dataset are missing.
+    """
     settings = read_settings(context, learning_rate=0.1, momentum=0.9)
     return DigitsPerceptron(settings, *load_shares(context, settings), private=context.private)
 

@@ -34,20 +34,7 @@ class MnistSettings:
 
 
 def read_settings(context: Context, *, learning_rate: float, momentum: float) -> MnistSettings:
-    """Read the job's parameters.
-
-    ============ ================================= ==========================================
-    parameter    values                            default
-    ============ ================================= ==========================================
-    learningRate above 0                           ``learning_rate``
-    momentum     at least 0, below 1               ``momentum``
-    batchSize    at least 1                        32
-    proximalMu   at least 0                        0: FedAvg; above 0: FedProx
-    partition    random | iid | dirichlet(ALPHA)   random, see `fedcore.tasks.partition`
-                 | shards(K)
-    dataset      shipped | full                    shipped
-    images       training images in the whole job  all images of the dataset
-    ============ ================================= ==========================================
+    """Read the job's parameters, which `fedcore.tasks.mnist` lists. ``learning_rate`` and ``momentum`` are the task's defaults.
 
     Raises
     ------

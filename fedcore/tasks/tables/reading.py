@@ -18,10 +18,20 @@ _PARAMETER = "table"
 
 
 def site_table(context: Context) -> Path:
-    """Return the path of a worker's table, for `read_table`.
+    """Find a worker's table.
 
     It is `Context.data_dir`, unless the job has the task parameter ``table``. That is a path within `Context.data_dir` if the worker has
     one, and else within the job's folder. ``{index}`` in it stands for the worker's index, as in ``site-{index}.csv``.
+
+    Parameters
+    ----------
+    context : Context
+        The argument of the entrypoint.
+
+    Returns
+    -------
+    Path
+        A file or folder for `read_table`.
 
     Raises
     ------
@@ -53,7 +63,7 @@ def site_table(context: Context) -> Path:
 
 
 def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
-    """Read a CSV or Parquet file, or a folder of them with the same columns.
+    r"""Read a CSV or Parquet file, or a folder of them with the same columns.
 
     The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see docs/tables.md.
     Without one, empty cells, ``NA`` and ``?`` are missing, dates must be ISO 8601, and whatever is ambiguous is refused.
@@ -61,6 +71,7 @@ def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
     Parameters
     ----------
     path : Path or str
+        The file or the folder.
     **settings
         Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``, ``decimal``, ``thousands``, ``missing``,
         ``missing_in``, ``default_missing``, ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
@@ -76,6 +87,13 @@ def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
         A ValueError: there is no table, it is ambiguous or does not fit its format, or the files have different columns.
     ImportError
         polars is not installed.
+
+    Examples
+    --------
+    >>> from pathlib import Path
+    >>> _ = Path("stays.csv").write_text("age;ward\n61;north\nNA;south\n")
+    >>> read_table("stays.csv", separator=";").rows()
+    [(61, 'north'), (None, 'south')]
     """
     try:
         import polars as pl
