@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from typer.core import TyperCommand, TyperGroup
+from fedcore.cli.help import CliCommand, CliGroup
 
 ARGUMENTS = "fedcore.arguments"
 """Key in ``Context.meta`` for the arguments of a command, as they were typed."""
@@ -34,7 +34,7 @@ _OPTIONS = {
 _NOT_A_NUMBER = {"unable to parse string as an integer": "a whole number", "unable to parse string as a number": "a number"}
 
 
-class HintingGroup(TyperGroup):
+class HintingGroup(CliGroup):
     """Suggests the right command for a word such as ``train``."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -47,7 +47,7 @@ class HintingGroup(TyperGroup):
             raise
 
 
-class HintingCommand(TyperCommand):
+class HintingCommand(CliCommand):
     """Suggests the right option for one such as ``--epochs``, and shows the command's example if an argument is missing or unexpected."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:

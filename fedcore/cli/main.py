@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, ClassVar, TypeVar
 
 import typer
 
@@ -37,11 +37,23 @@ _PRELOAD = (
 """What the processes of a local run import."""
 Parsed = TypeVar("Parsed")
 
+
+class _FedcoreGroup(HintingGroup):
+    sections: ClassVar = {
+        "Train": ("init", "validate", "run", "sweep", "stop"),
+        "Inspect": ("list", "watch", "why", "logs", "report", "compare"),
+        "Several organizations": ("site", "stats", "privacy"),
+        "Advanced": ("coordinator", "worker", "relay", "token", "crd"),
+    }
+
+
 app = typer.Typer(
     name="fedcore",
-    cls=HintingGroup,
+    cls=_FedcoreGroup,
     help="Federated learning on this computer or on Kubernetes, from the same job file.",
-    epilog="First steps: [bold]fedcore run[/bold]  ·  [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]",
+    epilog="Try the demo: [bold]fedcore run[/bold]\n\n"
+    "Start a project: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\n"
+    "Run it on Kubernetes: [bold]kubectl fedjob submit my-project[/bold]",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -115,13 +127,13 @@ def run(
     ] = None,
     simulate: Annotated[
         bool,
-        typer.Option("--simulate", help="Simulate the workers, up to 100,000, by training them in turn in one process per core."),
+        typer.Option("--simulate", help="Simulate up to 100,000 workers, with one process per core instead of one per worker."),
     ] = False,
     fork: Annotated[
         bool,
         typer.Option(
             envvar="FEDCORE_FORK",
-            help="Fork the processes so that they share FedCore and PyTorch. With --no-fork, and on macOS, each imports them itself.",
+            help="Start faster by importing FedCore and PyTorch once for all processes. Has no effect on macOS.",
         ),
     ] = True,
     run_dir: Annotated[
@@ -134,11 +146,18 @@ def run(
     ] = None,
     port: Annotated[
         int | None,
-        typer.Option(envvar="FEDCORE_PORT", min=1, max=65535, help="Port for workers. Default: 8470, or another free port."),
+        typer.Option(
+            envvar="FEDCORE_PORT", min=1, max=65535, help="Port that the workers connect to. Default: 8470, or another free port."
+        ),
     ] = None,
     metrics_port: Annotated[
         int | None,
-        typer.Option(envvar="FEDCORE_METRICS_PORT", min=1, max=65535, help="Port for metrics. Default: 9464, or another free port."),
+        typer.Option(
+            envvar="FEDCORE_METRICS_PORT",
+            min=1,
+            max=65535,
+            help="Port of the live page and the metrics. Default: 9464, or another free port.",
+        ),
     ] = None,
     kill: Annotated[
         list[str] | None,
@@ -177,7 +196,10 @@ def run(
         typer.Option("--report/--no-report", rich_help_panel=_OUTPUT, help="Write plots and report.html at the end."),
     ] = True,
 ) -> None:
-    """Train a model on this computer, with a coordinator and several workers. Failed processes are restarted.
+    """Train a model on this computer.
+
+    Starts a coordinator and the workers of a job, and restarts processes that fail. Everything that the run produces goes to its run
+    directory.
 
     Exit codes: 0 succeeded, 1 failed, 2 not started, 3 too few workers, 130 interrupted (resume with the same --run-dir).
     """
@@ -249,7 +271,9 @@ def sweep(
     ] = None,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
-    """Run a job for a grid of settings and several seeds, and show the mean and standard deviation of the results.
+    """Run a job with several settings and seeds.
+
+    Shows the mean and standard deviation of the results for each combination of settings.
 
     Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the command to resume).
     """
@@ -299,7 +323,9 @@ def watch(
     no_color: Annotated[bool, typer.Option("--no-color", help="Disable colors, like NO_COLOR.")] = False,
     log_format: Annotated[str, typer.Option(metavar="text|json", help="Output format.")] = "text",
 ) -> None:
-    """Follow a run that was started elsewhere until it ends. Ctrl-C stops watching without affecting the run.
+    """Show the live progress of a run.
+
+    Follows a run that was started elsewhere until it ends. Ctrl-C stops watching without affecting the run.
 
     Exit codes: the same as for fedcore run.
     """
@@ -327,7 +353,10 @@ def logs(
     tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per process. Default: all.")] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep streaming until the run ends.")] = False,
 ) -> None:
-    """Print the logs of a run's processes, prefixing each line with the process name."""
+    """Print the logs of a run's coordinator and workers.
+
+    Each line starts with the name of its process.
+    """
     if role not in {None, "coordinator", "worker"}:
         raise typer.BadParameter(f'invalid role "{role}"; choose coordinator or worker', param_hint="--role")
     from fedcore.cli.runs import logs as print_logs
@@ -338,7 +367,10 @@ def logs(
 
 @_command(epilog="Example: [bold]fedcore stop[/bold]")
 def stop(run: _Latest = "latest") -> None:
-    """Stop a local run, like Ctrl-C. It can be resumed from its run directory."""
+    """Stop a run on this computer.
+
+    This is the same as Ctrl-C in its terminal. To resume the run, pass its directory to fedcore run --run-dir.
+    """
     from fedcore.cli.runs import stop as stop_now
 
     with _finding_run():
@@ -347,7 +379,9 @@ def stop(run: _Latest = "latest") -> None:
 
 @_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/20261124-091103-mnist[/bold]")
 def report(run: _Stored = "latest") -> None:
-    """Write a run's report.html, plots, tables and summary. For a run in progress, write only report.html and the plots.
+    """Write a run's HTML report, plots, tables and summary.
+
+    For a run in progress, only report.html and the plots are written.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib or jinja2 is missing), 2 no run found.
     """
@@ -366,11 +400,15 @@ def stats(
     outcome: Annotated[
         list[str] | None, typer.Option(metavar="COLUMN", help="Column to predict, which the schema does not encode.")
     ] = None,
-    person: Annotated[str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is one.")] = None,
+    person: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is a person.")
+    ] = None,
     min_count: Annotated[int, typer.Option(min=1, help="Suppress statistics of fewer people; 1 suppresses nothing.")] = 10,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
-    """Show columns, categories, means and quantiles of your own tables, or of all sites' tables after a statistics job.
+    """Summarize the columns of tables.
+
+    Shows categories, means and quantiles of your own tables, or of all sites' tables after a statistics job.
 
     Exit codes: 0 shown, 2 a path has no statistics.
     """
@@ -388,7 +426,9 @@ def privacy(
     delta: Annotated[float, typer.Option(min=MIN_DELTA, max=MAX_DELTA, help="Delta at which epsilon is computed.")] = DEFAULT_DELTA,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
-    """Show how much privacy budget a dataset has spent, per run and in total.
+    """Show the privacy budget that a dataset has spent.
+
+    Lists the epsilon of each run with differential privacy, and the total.
 
     Exit codes: 0 shown, 2 the ledger cannot be read.
     """
@@ -407,7 +447,7 @@ def compare(
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
     html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")] = None,
 ) -> None:
-    """Compare runs: their results, times and the differences between their jobs.
+    """Compare the results, times and settings of runs.
 
     Exit codes: 0 compared, 1 the page could not be written, 2 a run was not found.
     """
@@ -429,7 +469,9 @@ def validate(
     resolved: Annotated[bool, typer.Option(help="Print each job with all defaults and the source of each value.")] = False,
     trial: Annotated[bool, typer.Option("--try", help="Also create the task of worker 0 and train one batch.")] = False,
 ) -> None:
-    """Check job files and list all errors with file and line.
+    """Check job files without running them.
+
+    Lists all errors, each with its file and line.
 
     Exit codes: 0 all files are valid, 2 there are errors.
     """
@@ -448,7 +490,10 @@ def init(
     template: Annotated[str, typer.Option("--template", "-t", help="Template to start from; see the list below.")] = DEFAULT,
     directory: Annotated[Path | None, typer.Option("--directory", "-C", help="Parent directory. Default: the current one.")] = None,
 ) -> None:
-    """Create a project from a template: task.py, job.yaml, pyproject.toml, Dockerfile and README."""
+    """Create a project from a template.
+
+    The project runs as it is. It has a job.yaml, the code of its task, a Dockerfile and a README.
+    """
     from pathlib import Path as RealPath
 
     from fedcore.cli.init import init as init_now
@@ -480,9 +525,9 @@ def token(
         int, typer.Option(min=1, help="Attempt number of the worker. A higher attempt replaces a lower one that is still running.")
     ] = 1,
 ) -> None:
-    """Print the token that a worker uses to join a job (fedcore worker --token-file).
+    """Print a token that lets one worker join a job.
 
-    The token is valid only for that worker. The key file is created if it does not exist. Never give the key itself to workers.
+    Pass the token to fedcore worker --token-file. The key file is created if it does not exist. Never give the key itself to workers.
     """
     from fedcore.auth.tokens import create_key, make_token, read_key
 
@@ -535,7 +580,7 @@ _ANY_ARGUMENTS = {"ignore_unknown_options": True, "allow_extra_args": True}
 
 @app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
 def coordinator(context: typer.Context) -> None:
-    """Start the coordinator of a job, for workers on other machines."""
+    """Start a coordinator for workers on other machines."""
     from fedcore.cli.process_command import coordinator_app
 
     coordinator_app()(context.args, prog_name="fedcore coordinator")
@@ -543,7 +588,7 @@ def coordinator(context: typer.Context) -> None:
 
 @app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
 def worker(context: typer.Context) -> None:
-    """Start one worker of a job."""
+    """Start one worker, which joins a running coordinator."""
     from fedcore.cli.process_command import worker_app
 
     worker_app()(context.args, prog_name="fedcore worker")
@@ -551,7 +596,7 @@ def worker(context: typer.Context) -> None:
 
 @app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
 def relay(context: typer.Context) -> None:
-    """Aggregate many devices and join a job as one worker."""
+    """Start a relay, which joins a job for many devices."""
     from fedcore.cli.process_command import relay_app
 
     relay_app()(context.args, prog_name="fedcore relay")

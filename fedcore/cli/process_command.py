@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 
+from fedcore.cli.help import placeholder
 from fedcore.cli.hints import HintingCommand
 from fedcore.process.launcher import importing, limit_threads
 from fedcore.process.options import InvalidOptionsError, ProcessOptions
@@ -18,6 +19,23 @@ if TYPE_CHECKING:
 
 Options = TypeVar("Options", bound=ProcessOptions)
 _USAGE = 2
+_SECTIONS = {
+    "Authentication and TLS": {
+        "token_key",
+        "token_file",
+        "site",
+        "site_key",
+        "coordinator_key",
+        "tls_cert",
+        "tls_key",
+        "ca_file",
+        "insecure",
+    },
+    "Secure aggregation": {"secure_aggregation", "roster", "minimum_cohort", "members", "colluding", "approve_rollback"},
+    "Differential privacy": {"privacy_ledger", "epsilon_ceiling", "ceiling_delta", "ceiling_unit", "privacy_slots"},
+    "Monitoring": {"metrics_port", "metrics_host", "tracker", "pushgateway"},
+}
+"""The options that ``--help`` lists apart from the general ones."""
 
 
 def coordinator_app() -> typer.Typer:
@@ -95,7 +113,8 @@ def _parameter(options: type[ProcessOptions], field: str) -> Parameter:
         f"{options.flag(field)}/--no-{field.replace('_', '-')}" if flag else options.flag(field),
         help=_help(options, field),
         hidden=field in options.INTERNAL,
-        metavar=None if flag else _metavar(info.annotation),
+        metavar=None if flag else placeholder(info.annotation),
+        rich_help_panel=next((title for title, fields in _SECTIONS.items() if field in fields), None),
     )
     kind = bool if flag else list[str] if "tuple" in str(info.annotation) else str
     return Parameter(field, Parameter.KEYWORD_ONLY, default=option, annotation=kind | None)
@@ -106,8 +125,3 @@ def _help(options: type[ProcessOptions], field: str) -> str:
     text = " ".join((info.description or "").replace("``", "").split())
     default = "" if info.default in {None, "", ()} or info.is_required() or info.default is False else f" Default: {info.default}."
     return f"{text}{default} \\[env var: {options.variable(field)}]"
-
-
-def _metavar(annotation: Any) -> str:
-    names = str(annotation)
-    return next((word for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER")) if kind in names), "TEXT")

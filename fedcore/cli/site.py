@@ -9,10 +9,11 @@ import threading
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
+from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
@@ -32,7 +33,23 @@ _HISTOGRAMS = (
     "hides only the site, not the record"
 )
 
-app = typer.Typer(no_args_is_help=True, help="Invite other organizations to a job, or take part in theirs with your own key and policy.")
+
+class _SiteGroup(CliGroup):
+    sections: ClassVar = {
+        "Organize a job": ("invite", "admit", "serve"),
+        "Take part in a job": ("join", "check", "run", "jobs", "approve", "release", "report"),
+        "Advanced": ("init", "coordinator", "unit"),
+    }
+
+
+app = typer.Typer(
+    cls=_SiteGroup,
+    no_args_is_help=True,
+    help="Organize a job with other organizations, or take part in one.\n\n"
+    "A site is an organization that keeps its data on its own machines. Sites connect to the organizer's hub, which offers them jobs. "
+    "Each site has its own key, and a policy file that says what it allows.",
+    epilog="Organizer: [bold]invite[/bold], then [bold]serve[/bold]  ·  Site: [bold]join[/bold], then [bold]run --ask[/bold]",
+)
 
 
 @contextmanager
@@ -66,7 +83,10 @@ def invite(
     hub_dir: _HubDir = _HUB,
     update: Annotated[bool, typer.Option("--update", help="Replace the hub's job and invitation. All keys are kept.")] = False,
 ) -> None:
-    """As the organizer, create a hub's keys and certificate, and one invitation for all sites. The invitation contains no secret."""
+    """Create an invitation for all sites of a job.
+
+    Also creates the hub's keys and certificate. The invitation contains no secret.
+    """
     from fedcore.cli.validate import find_job_file, read_project
     from fedcore.sites.hub_directory import HubDirectory
     from fedcore.spec.loading import InvalidJobError
@@ -97,7 +117,9 @@ def join(
     reveal: Annotated[str, typer.Option(metavar="METRIC,...", help="Metrics that may leave the site. Default: none.")] = "",
     update: Annotated[bool, typer.Option("--update", help="Change the policy that is here, and keep a copy of it.")] = False,
 ) -> None:
-    """As a site, create a key, a policy that allows the job of an invitation, and a reply for the organizer, all in this folder.
+    """Answer an invitation.
+
+    Creates a key, a policy that allows the job, and a reply for the organizer, all in this folder.
 
     Nothing is sent, and the job still needs approval. The private key, NAME.key, never leaves the site.
     """
@@ -124,7 +146,7 @@ def admit(
     hub_dir: _HubDir = _HUB,
     replace: _Replace = False,
 ) -> None:
-    """As the organizer, add the public keys from the sites' replies to the hub's job."""
+    """Add the keys from the sites' replies to the job."""
     from fedcore.auth.keys import show_fingerprint
     from fedcore.sites.hub_directory import HubDirectory
 
@@ -147,7 +169,7 @@ def serve(
     ] = None,
     metrics_port: Annotated[int | None, typer.Option(help="Local port for metrics and the live page; 0 picks one. Default: 9464.")] = None,
 ) -> None:
-    """As the organizer, admit the sites' replies and start the coordinator of the hub's job.
+    """Admit the sites' replies, and start the job's coordinator.
 
     Other options of fedcore coordinator are read from their environment variables, such as FEDCORE_PORT.
     """
@@ -166,7 +188,9 @@ def serve(
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site init hospital-a[/bold]")
 def init(name: Annotated[str, typer.Argument(help="Name of the site in the job.")]) -> None:
-    """Generate a site's key and print the lines that the organizer adds to the job.
+    """Create a site's key without an invitation.
+
+    Prints the lines that the organizer adds to the job.
 
     NAME.key is the private key. It never leaves the site, and nobody can participate under the site's name without it. An existing key is
     kept.
@@ -194,7 +218,10 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
 def coordinator(
     key: Annotated[Path, typer.Argument(metavar="KEY", help="Key file, as passed to fedcore coordinator --token-key.")],
 ) -> None:
-    """Print the coordinator's public key, which each site adds to its policy. The key file is created if it does not exist."""
+    """Print a coordinator's public key.
+
+    Each site adds this key to its policy. The key file is created if it does not exist.
+    """
     from fedcore.auth.keys import coordinator_key, public_text
     from fedcore.auth.tokens import create_key, read_key
 
@@ -252,7 +279,10 @@ def run(
     insecure: _Insecure = False,
     ask: Annotated[bool, typer.Option("--ask", help="Show each job that needs approval, and ask for it in this terminal.")] = False,
 ) -> None:
-    """Participate in every job that includes this site and that its policy allows, until Ctrl-C. Only outbound connections are made."""
+    """Connect to the hub, and work on the jobs that the policy allows.
+
+    Runs until Ctrl-C. It makes only outbound connections, so the site needs no open port.
+    """
     from fedcore.sites.runner import JOBS, SiteRunner
 
     with _reporting():
@@ -319,7 +349,9 @@ def unit(
     ca_file: _CaFile = None,
     insecure: _Insecure = False,
 ) -> None:
-    """Print a systemd unit that runs fedcore site run with the same options, as the current user.
+    """Print a systemd unit for fedcore site run.
+
+    The unit runs it with the given options, as the current user.
 
     It keeps the proxy, path and certificate settings of this shell. Those with a password go into a file in the state directory that only
     you can read.
@@ -388,7 +420,7 @@ def _settings(
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site jobs[/bold]")
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
-    """List the jobs offered to this site, and its policy's decision on each."""
+    """List the jobs that are offered to this site, and their states."""
     from fedcore.sites.runner import find_write_problem
     from fedcore.tasks.statistics.releases import ReleaseLog
 
@@ -417,7 +449,10 @@ def approve(
     state_dir: _StateDir = _STATE,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Approve a pending job. This pins its terms, its code and the keys of its partners. If they change, it needs approval again."""
+    """Approve a job that is waiting.
+
+    The approval covers the job's terms, its code and the keys of its partners. If any of them changes, it needs approval again.
+    """
     from fedcore.sites.runner import read_approvals
 
     with _reporting():
@@ -436,7 +471,9 @@ def approve(
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site report[/bold]")
 def report(state_dir: _StateDir = _STATE) -> None:
-    """Show whether taking part paid off: the global model beside the one that this site trained alone, for jobs with baselines.
+    """Compare the global model with one that this site trained alone.
+
+    Shows whether taking part paid off. The job must have evaluation.baselines.
 
     Exit codes: 0 shown, 2 there is no comparison.
     """
@@ -466,7 +503,9 @@ def release(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Approve it even if it differs from an earlier one by only a few people.")] = False,
 ) -> None:
-    """Review and approve new statistics of the site's table. Every release after the site's first one needs approval.
+    """Review and approve new statistics of the site's table.
+
+    Every release after the site's first one needs approval.
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
@@ -507,7 +546,9 @@ def check(
     ] = None,
     files: _Files = False,
 ) -> None:
-    """Check a job file against a policy. Nothing is sent.
+    """Check whether the site's policy allows a job.
+
+    Nothing is sent.
 
     Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
     """

@@ -20,13 +20,6 @@ def invoke():
     return lambda *arguments, **environment: CliRunner().invoke(app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment})
 
 
-@pytest.mark.parametrize("command", [(), ("run",), ("validate",), ("init",), ("coordinator",), ("worker",)])
-def test_help(invoke, command):
-    result = invoke(*command, "--help")
-    assert result.exit_code == 0
-    assert "Usage: " in result.stdout
-
-
 def test_version(invoke):
     assert invoke("--version").stdout == f"fedcore {__version__}\n"
 

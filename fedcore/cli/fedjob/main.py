@@ -8,11 +8,13 @@ import shlex
 import signal
 import sys
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import typer
 
+from fedcore.cli.help import CliCommand, CliGroup
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -24,7 +26,17 @@ _TERMINATED = 143
 _INTERRUPTED = 130
 _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s?)?")
 
+
+class _FedjobGroup(CliGroup):
+    sections: ClassVar = {
+        "Train": ("submit", "resume"),
+        "Inspect": ("watch", "open", "why", "logs", "report"),
+        "Several organizations": ("sites",),
+    }
+
+
 app = typer.Typer(
+    cls=_FedjobGroup,
     name="kubectl fedjob",
     help="Submit, watch and explain FedCore jobs on a cluster, and fetch their logs and reports.",
     epilog="First steps: [bold]kubectl fedjob submit FOLDER[/bold]  ·  [bold]kubectl fedjob report JOB --model[/bold]  ·  "
@@ -35,6 +47,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     rich_markup_mode="rich",
 )
+_command = partial(app.command, cls=CliCommand)
 
 
 def main() -> None:
@@ -140,7 +153,7 @@ def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None
         yield http, chosen
 
 
-@app.command(
+@_command(
     epilog="Examples: [bold]kubectl fedjob submit my-project[/bold]  ·  [bold]kubectl fedjob submit my-project --dry-run > all.yaml[/bold]"
 )
 def submit(
@@ -155,7 +168,9 @@ def submit(
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Run a project on the cluster without building an image, and follow its job. Ctrl-C stops watching without affecting the job.
+    """Run a project on the cluster, without building an image.
+
+    Then follows the job. Ctrl-C stops watching without affecting it.
 
     Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too few workers, 4 cluster unreachable or
     access denied, 130 interrupted.
@@ -184,7 +199,7 @@ def submit(
     raise typer.Exit(code)
 
 
-@app.command(
+@_command(
     epilog="Examples: [bold]kubectl fedjob watch mnist[/bold]  ·  [bold]kubectl fedjob watch mnist -n team --timeout 30m | tee log[/bold]"
 )
 def watch(
@@ -199,7 +214,9 @@ def watch(
     no_color: Annotated[bool, typer.Option("--no-color", help="Disable colors, like NO_COLOR.")] = False,
     log_format: Annotated[str, typer.Option(metavar="text|json", help="Output format.")] = "text",
 ) -> None:
-    """Follow a job until it ends. Ctrl-C stops watching without affecting the job.
+    """Show the live progress of a job.
+
+    Follows the job until it ends. Ctrl-C stops watching without affecting it.
 
     Exit codes: 0 succeeded, 1 failed or deleted, 2 job not found, 3 too few workers, 4 cluster unreachable or access denied, 124 --timeout
     expired, 130 interrupted.
@@ -215,7 +232,7 @@ def watch(
         raise typer.Exit(watch_now(http, chosen, job, options))
 
 
-@app.command(epilog="Examples: [bold]kubectl fedjob resume mnist[/bold]  ·  [bold]kubectl fedjob resume mnist --rounds 40[/bold]")
+@_command(epilog="Examples: [bold]kubectl fedjob resume mnist[/bold]  ·  [bold]kubectl fedjob resume mnist --rounds 40[/bold]")
 def resume(
     job: Job,
     *,
@@ -224,7 +241,9 @@ def resume(
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Continue a job that has failed, has succeeded or is suspended, from its latest checkpoint.
+    """Continue a job from its latest checkpoint.
+
+    The job may have failed, have succeeded or be suspended.
 
     Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
     """
@@ -237,7 +256,7 @@ def resume(
     print(f"next: kubectl fedjob watch {shlex.join([job, '-n', chosen, *target.flags])}")
 
 
-@app.command("open", epilog="Example: [bold]kubectl fedjob open mnist -n team[/bold]")
+@_command("open", epilog="Example: [bold]kubectl fedjob open mnist -n team[/bold]")
 def open_(
     job: Job,
     *,
@@ -259,7 +278,7 @@ def open_(
         raise typer.Exit(open_page(http, kubectl, job, port=port, browser=browser))
 
 
-@app.command(
+@_command(
     epilog="Examples: [bold]kubectl fedjob report mnist[/bold]  ·  [bold]kubectl fedjob report mnist --run-dir runs/first --model[/bold]"
 )
 def report(
@@ -270,7 +289,7 @@ def report(
         typer.Option(help="Target directory. An earlier copy of the same run is replaced. Default: runs/<UTC start>-<job>."),
     ] = None,
     model: Annotated[bool, typer.Option("--model", help="Also download the final and the best model.")] = False,
-    claim: Annotated[str | None, typer.Option(help="Read this claim, which an earlier job of the same name has left.")] = None,
+    claim: Annotated[str | None, typer.Option(help="Read this PersistentVolumeClaim, left by an earlier job of this name.")] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -291,7 +310,7 @@ def report(
         raise typer.Exit(write_report(http, kubectl, job, ReportOptions(run_dir, model, claim)))
 
 
-@app.command(
+@_command(
     epilog="Examples: [bold]kubectl fedjob logs mnist[/bold]  ·  [bold]kubectl fedjob logs mnist --role worker --index 3 --previous[/bold]"
     "  ·  [bold]kubectl fedjob logs mnist -f --role coordinator --tail 20[/bold]"
 )
@@ -337,9 +356,9 @@ def logs(
         raise typer.Exit(print_logs(http, chosen, job, options))
 
 
-@app.command(epilog="Example: [bold]kubectl fedjob sites -n study[/bold]")
+@_command(epilog="Example: [bold]kubectl fedjob sites -n study[/bold]")
 def sites(*, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None) -> None:
-    """List the sites that may participate in a namespace's jobs, and how many of their workers are connected.
+    """List a namespace's sites and their connected workers.
 
     Exit codes: 0 listed, 4 cluster unreachable or access denied.
     """
@@ -351,7 +370,7 @@ def sites(*, namespace: Namespace = None, context: Context = None, kubeconfig: K
         print(list_sites(http, chosen, datetime.now(UTC)))
 
 
-@app.command(epilog="Example: [bold]kubectl fedjob why mnist -n team[/bold]")
+@_command(epilog="Example: [bold]kubectl fedjob why mnist -n team[/bold]")
 def why(job: Job, *, namespace: Namespace = None, context: Context = None, kubeconfig: Kubeconfig = None) -> None:
     """Explain the state of a job and what to do about it.
 

@@ -1,0 +1,50 @@
+"""The layout of ``--help``: commands in sections, and options with a placeholder for their value."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, get_type_hints
+
+from typer.core import TyperCommand, TyperGroup
+
+
+def placeholder(annotation: object) -> str:
+    """Return the word that stands for the value of an option of this type."""
+    names = str(annotation)
+    return next((word for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER")) if kind in names), "TEXT")
+
+
+def _set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
+    """Replace the Python types that typer shows by default, such as ``<bool>`` for a flag and ``<list[int]>``."""
+    for option in command.get_params(context):
+        if option.param_type_name == "option" and option.metavar is None:
+            is_flag = getattr(option, "is_flag", False)
+            option.metavar = "" if is_flag else placeholder(get_type_hints(command.callback)[option.name or ""])
+
+
+class CliCommand(TyperCommand):
+    """A command whose help shows no Python types for its options."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Print the help."""
+        _set_placeholders(self, ctx)
+        super().format_help(ctx, formatter)
+
+
+class CliGroup(TyperGroup):
+    """A group of commands whose help lists them in sections."""
+
+    sections: ClassVar[dict[str, tuple[str, ...]]] = {}
+    """The commands of each section, in the order in which they are shown."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the names of the commands, section by section."""
+        listed = [name for names in self.sections.values() for name in names]
+        return list(dict.fromkeys([*listed, *super().list_commands(ctx)]))
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Print the help."""
+        _set_placeholders(self, ctx)
+        for title, names in self.sections.items():
+            for name in names:
+                setattr(self.commands[name], "rich_help_panel", title)  # noqa: B010 - typer's commands have it, but not their base class
+        super().format_help(ctx, formatter)
