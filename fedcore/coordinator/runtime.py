@@ -19,6 +19,7 @@ from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
+from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.object_storage.errors import BucketError
 from fedcore.privacy.errors import AccountingError
 from fedcore.process.log import log_failure
@@ -394,6 +395,7 @@ class Runtime:
         """Return the progress of the job."""
         engine, now = self.engine, self.now()
         slowest = sorted(self._trips.items(), key=lambda item: -item[1][0])[:3]
+        selection = SelectionState() if (feature := engine.feature(ModelSelection)) is None else feature.selection  # a relay has none
         return Progress(
             schema=1,
             uid=self.uid,
@@ -415,7 +417,9 @@ class Runtime:
             late=self.late,
             metrics=engine.metrics,
             metrics_version=engine.state.metrics_version,
-            **engine.selection,
+            main_metric=selection.metric,
+            best_version=selection.best_version,
+            best_value=selection.best_value,
             recent_rounds=engine.state.recent,
             slowest_workers=[{"worker": name, "round_trip_s": trip, "round": number} for name, (trip, number) in slowest],
             checkpoint_version=engine.version,

@@ -75,7 +75,7 @@ class Dispatcher:
         """The time at which the stage next needs to advance, possibly infinite; None unless it is known since the last advance."""
         self.protocol = protocol
         self.features = (*features, protocol)
-        self.sessions = Sessions(state, self.features)
+        self.sessions = Sessions(state, protocol, self.features)
         self.startup = Startup(state, now)
         self.initialization = Initialization(state, checkpoint)
         self.evaluators = Evaluators(state, self.sessions, now)
@@ -335,8 +335,7 @@ class Dispatcher:
         if not worker.trains:
             self._state.answer(event.ticket, self._submit_test(worker, event))
             return
-        for feature in self.features:
-            report = feature.redact_report(report)
+        report = self.protocol.redact_report(report)
         event = replace(event, report=report)
         if report.rejection is None and (violation := self.protocol.verify(worker, report)):
             event = replace(event, rejection=Rejection.HEADER, detail=violation)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from fedcore.engine.missing import find_missing
 from fedcore.engine.state import Stage
@@ -106,11 +106,6 @@ class Driver(ABC):
     def metrics(self) -> dict[str, float]:
         """The latest evaluation metrics."""
         return self.state.metrics
-
-    @property
-    def selection(self) -> dict[str, Any]:
-        """``main_metric``, ``best_version`` and ``best_value``, as in the progress; empty if no feature selects a model."""
-        return {name: value for feature in self.dispatcher.features for name, value in feature.progress().items()}
 
     @property
     def missing(self) -> list[Missing]:

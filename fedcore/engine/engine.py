@@ -16,7 +16,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.driver import Driver
-from fedcore.engine.feature import note_evaluation, summarize_evaluation
+from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
 from fedcore.engine.membership import Members
 from fedcore.engine.quorum import QuorumMet
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
@@ -132,7 +132,7 @@ class Engine(Driver):
         state = self.state
         if self.version is None:
             from_file = bool(self.spec.task.initial_weights)
-            self.dispatcher.initialization.begin(now, layout_only=from_file, optional=from_file or self.spec.strategy is not None)
+            self.dispatcher.initialization.begin(now, layout_only=from_file, optional=from_file or not state.needs_initial_weights)
         elif self.members.live_count >= self.required:
             self._open_round(now)
         elif state.armed_at is None:  # a round that cannot open misses its deadlines too
@@ -173,7 +173,7 @@ class Engine(Driver):
             if not one.clients:
                 site = self.spec.workers.display_name(index, self.members.names.get(index))
                 event = SiteEvaluated(version=version, model="federated", site=site, samples=one.samples, metrics=one.metrics)
-                label = {"evaluator": True} if state.is_evaluator(index) else {"noisy": self.spec.privacy_plan is not None or None}
+                label = {"evaluator": True} if state.is_evaluator(index) else {"noisy": state.has_noisy_metrics or None}
                 state.record(event.model_copy(update=label))
         tests = {index: one for index, one in final.evaluations.items() if state.is_evaluator(index)}
         own = {index: one for index, one in (final.evaluations | final.combined).items() if index not in tests}

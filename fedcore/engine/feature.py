@@ -6,11 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.state import Stage
-from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
-from fedcore.protocol.events import VersionEvaluated
-from fedcore.protocol.messages import MAX_SAMPLES
-from fedcore.spec.main_metric import TEST_PREFIX
+from fedcore.engine.messages import Fault
+from fedcore.protocol.messages import MAX_SAMPLES, FaultCode
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -19,6 +16,7 @@ if TYPE_CHECKING:
     from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState
+    from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.messages import Hello, TaskKind, TaskOrder, UpdateReport, Welcome
     from fedcore.spec import Spec
 
@@ -34,25 +32,16 @@ class Feature:
 
     # -- workers ---------------------------------------------------------------------------------------------------------------------------
 
-    def refusal(self, hello: Hello) -> str:
-        """Return why the job cannot use a worker, or an empty string."""
-        return ""
+    def check_worker(self, hello: Hello) -> Fault | None:
+        """Return a fault to turn away a worker that registers, or None to admit it.
 
-    def deferral(self, hello: Hello) -> str:
-        """Return why a worker that is not refused has to try again later, or an empty string."""
-        return ""
+        The fault from `refuse` is final. With ``FaultCode.BUSY`` the worker tries again later, unless another feature refuses it.
+        """
+        return None
 
     def evictions(self) -> Iterable[tuple[Worker, str]]:
         """Return the workers that have to register again because of another's registration, each with the reason."""
         return ()
-
-    def redact_hello(self, hello: Hello) -> Hello:
-        """Return a registration that was not refused, without what the job must not publish."""
-        return hello
-
-    def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Return a report without what the job must not publish. The engine and the other hooks see only the result."""
-        return report
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
         """Return the reply to an accepted registration."""
@@ -113,10 +102,6 @@ class Feature:
         """Return the event for an evaluated global model. Setting ``state.early_success`` makes that model the final one."""
         return event
 
-    def progress(self) -> dict[str, Any]:
-        """Return additional fields for the coordinator's progress."""
-        return {}
-
     def on_final(self, kind: TaskKind) -> None:
         """Prepare a stage after the last round."""
 
@@ -145,6 +130,11 @@ class Feature:
         return True
 
 
+def refuse(reason: str) -> Fault:
+    """Return the fault for a worker that the job cannot use. The worker does not try again."""
+    return Fault(FaultCode.BAD_REQUEST, reason)
+
+
 def features_for(features: Sequence[Feature], state: SharedState, index: int | None) -> Sequence[Feature]:
     """Return the features that apply to the worker in a slot: none if it only evaluates."""
     return () if state.is_evaluator(index) else features
@@ -163,52 +153,3 @@ def sample_bound(spec: Spec, worker: Worker, *, evaluation: bool = False) -> int
     if worker.eval_samples_unknown if evaluation else worker.samples_unknown:
         return spec.workers.sample_limit(worker.index) or MAX_SAMPLES
     return worker.eval_samples if evaluation else worker.samples
-
-
-def evaluation_of(features: Iterable[Feature], report: UpdateReport, worker: Worker, spec: Spec) -> ClientMetrics | None:
-    """Return the metrics of a report with their weight, which is limited by `allowed_samples`; None if it has none."""
-    samples = min(report.eval_samples, allowed_samples(features, report, sample_bound(spec, worker, evaluation=True)).stop - 1)
-    evaluation = ClientMetrics.of_evaluation(report)._replace(samples=samples)
-    return None if evaluation.is_empty else evaluation
-
-
-def summarize_evaluation(
-    state: SharedState, features: Iterable[Feature], version: int, own: Mapping[int, ClientMetrics], tests: Mapping[int, ClientMetrics]
-) -> VersionEvaluated:
-    """Pool the evaluations of a global model by the workers that train and by the others. The caller records the returned event."""
-    validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
-    values, pooled, details = validation.pool()
-    tested = test.pool()
-    server = {
-        f"server_{name}" if name in values or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX)) else name: value
-        for name, value in state.server_metrics.items()
-    }
-    # A task's own name with the prefix must not pass for the result on the test set.
-    hidden = [name for name in (*values, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
-    event = VersionEvaluated(
-        version=version,
-        samples=validation.samples,
-        workers=len(own),
-        final=state.stage is Stage.EVALUATING or None,
-        clients=validation.clients or None,
-        test_samples=test.samples or None,
-        metrics=_merge(values, hidden, tested.values) | server,
-        server=[*server] or None,
-        metric_samples=_merge(find_partial(own.values(), values, pooled), hidden, find_partial(tests.values(), *tested[:2])) or None,
-        noisy=[name for name in values if name not in hidden and state.spec.privacy_plan is not None] or None,
-        pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
-        details=_merge(details, hidden, tested.details) or None,
-    )
-    return note_evaluation(state, features, event)
-
-
-def note_evaluation(state: SharedState, features: Iterable[Feature], event: VersionEvaluated) -> VersionEvaluated:
-    """Make an evaluation the latest one, and return its event with what the features add."""
-    for feature in features:
-        event = feature.on_evaluated(event)
-    state.metrics, state.metrics_version, state.evaluation = dict(event.metrics), event.version, event
-    return event
-
-
-def _merge(own: Mapping[str, Any], hidden: Sequence[str], tests: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in own.items() if name not in hidden} | {TEST_PREFIX + name: value for name, value in tests.items()}

@@ -6,7 +6,8 @@ import math
 from typing import TYPE_CHECKING
 
 from fedcore.engine.answers import DeclinedAnswer, DeferredAnswer
-from fedcore.engine.feature import evaluation_of, features_for
+from fedcore.engine.evaluation import evaluation_of
+from fedcore.engine.feature import features_for
 from fedcore.engine.quorum import QuorumMet
 from fedcore.engine.sessions import STALLED
 from fedcore.engine.state import FINAL_STAGES, Stage

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.metrics.pooling import ClientMetrics
-    from fedcore.protocol.messages import SumAnswer, TaskOrder, UpdateReport
+    from fedcore.protocol.messages import Hello, SumAnswer, TaskOrder, UpdateReport
     from fedcore.protocol.reasons import Outcome
 
 
@@ -53,6 +53,14 @@ class RoundProtocol(Feature, ABC):
     @abstractmethod
     def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate | None:
         """Return the aggregate of a round that has enough answers, or start an exchange by entering ``Stage.SUMMING``."""
+
+    def redact_hello(self, hello: Hello) -> Hello:
+        """Return an admitted registration without the fields that the job must not publish."""
+        return hello
+
+    def redact_report(self, report: UpdateReport) -> UpdateReport:
+        """Return a report without the fields that the job must not publish. The engine and the features see only the result."""
+        return report
 
     def sample(self, current: Round, now: float) -> list[Worker]:
         """Return the live workers that the round has to add."""

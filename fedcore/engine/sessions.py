@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.engine.feature import Feature
+    from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
     from fedcore.protocol.messages import Welcome
     from fedcore.spec import Spec
@@ -35,8 +36,9 @@ SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 class Sessions:
     """The sessions of the workers, and their long polls."""
 
-    def __init__(self, state: SharedState, features: Sequence[Feature]) -> None:
+    def __init__(self, state: SharedState, protocol: RoundProtocol, features: Sequence[Feature]) -> None:
         self._state = state
+        self._protocol = protocol
         self._features = features
         self._timeouts: list[tuple[float, str]] = []
         self.polls = Polls()
@@ -55,13 +57,9 @@ class Sessions:
         if state.end is not None:
             return msg.Fault(FaultCode.FINISHED, str(state.end.reason))
         features = features_for(self._features, state, event.hello.index)
-        if refusal := next(filter(None, (feature.refusal(event.hello) for feature in features)), ""):
-            return msg.Fault(FaultCode.BAD_REQUEST, refusal)
-        if deferral := next(filter(None, (feature.deferral(event.hello) for feature in features)), ""):
-            return msg.Fault(FaultCode.BUSY, deferral)
-        hello = event.hello
-        for feature in features:
-            hello = feature.redact_hello(hello)
+        if faults := [fault for feature in features if (fault := feature.check_worker(event.hello)) is not None]:
+            return next((fault for fault in faults if fault.code is not FaultCode.BUSY), faults[0])  # waiting cannot undo a refusal
+        hello = event.hello if state.is_evaluator(event.hello.index) else self._protocol.redact_hello(event.hello)
         decided = state.members.register(hello, event.session, now)
         if isinstance(decided, msg.Fault):
             return decided

@@ -101,6 +101,10 @@ class SharedState:
         """By index: the last round whose update is in the global model, see `TaskOrder.counted`."""
         self.metrics: dict[str, float] = {}
         self.metrics_version: int | None = None
+        self.has_noisy_metrics = False
+        """Whether the workers that train add noise to their validation metrics. Events label such metrics."""
+        self.needs_initial_weights = True
+        """Whether the job has to wait for a worker that can create the initial weights."""
         self.is_model = True
         """Whether the workers can evaluate the current global model."""
         self.server_metrics: Mapping[str, float] = {}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.engine import messages as msg
 from fedcore.engine import workload as wl
-from fedcore.engine.feature import evaluation_of, summarize_evaluation
+from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.quorum import grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
 from fedcore.engine.state import Stage, rounded

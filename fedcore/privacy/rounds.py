@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.messages import BUDGET_SPENT
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.engine.membership import Worker
+    from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
@@ -33,14 +34,15 @@ class PrivateRounds(Feature):
 
     def __init__(self, state: SharedState, protocol: RoundProtocol) -> None:
         super().__init__(state)
+        state.has_noisy_metrics = True
         self._protocol = protocol
         self.epsilon: float | None = None
         """The largest epsilon that a worker has reported as spent."""
 
-    def refusal(self, hello: Hello) -> str:
+    def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a worker that adds no noise."""
         is_ready = hello.samples or hello.eval_samples
-        return "the job needs differential privacy, which this worker cannot do" if is_ready and not hello.private else ""
+        return refuse("the job needs differential privacy, which this worker cannot do") if is_ready and not hello.private else None
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
         """Skip the evaluation of the initial model, for which no budget is reserved."""

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from fedcore.auth.keys import is_signed
 from fedcore.engine import messages as msg
+from fedcore.engine.feature import refuse
 from fedcore.engine.quorum import grace_seconds
 from fedcore.engine.round import Answered, Round
 from fedcore.engine.round_protocol import Aggregate, RoundProtocol
@@ -116,15 +117,15 @@ class SecureRounds(RoundProtocol):
         """Why a job fails although enough workers remain."""
         return self._describe_demand() or "secure aggregation needs them"
 
-    def refusal(self, hello: Hello) -> str:
+    def check_worker(self, hello: Hello) -> msg.Fault | None:
         """Refuse a worker that cannot mask its updates, or has another format."""
         if (hello.samples or hello.eval_samples) and TaskKind.SUM not in hello.tasks:
-            return "the job needs secure aggregation, which this worker cannot do"
+            return refuse("the job needs secure aggregation, which this worker cannot do")
         if hello.sum_format == SUM_FORMAT:
-            return ""
+            return None
         older = "worker" if hello.sum_format < SUM_FORMAT else "coordinator"
         versions = f"this worker has version {hello.sum_format} of secure aggregation, and the coordinator version {SUM_FORMAT}"
-        return f"{versions}; upgrade the {older}"
+        return refuse(f"{versions}; upgrade the {older}")
 
     def pin(self, changed: Spec) -> Spec:
         """Keep the fields from which members compute their groups."""

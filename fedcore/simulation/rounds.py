@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.state import EndRequest, rounded
 from fedcore.privacy.rounds import out_of_budget
 from fedcore.protocol.events import ClientsUnbatched, RoundProgressed
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.engine.membership import Worker
+    from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.privacy.client_level.curator import Curator
@@ -49,13 +50,13 @@ class SimulatedRounds(Feature):
         self._unbatched: list[str] = []
         """The reasons for training in turn that were recorded."""
 
-    def refusal(self, hello: Hello) -> str:
+    def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a process that omits the samples of its clients if they are needed."""
         given = hello.client_samples.count(",") + bool(hello.client_samples)
         is_complete = hello.index is not None and given == len(assigned_clients(self.state.spec, hello.index))
         if self._max_share is None or not hello.samples or is_complete:
-            return ""
-        return "aggregation.maxShare needs the index of the worker and the samples of each of its simulated clients"
+            return None
+        return refuse("aggregation.maxShare needs the index of the worker and the samples of each of its simulated clients")
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
         """Store the samples of the clients of a process, and tell it which clients it has."""
@@ -172,10 +173,6 @@ class SecretlySampledRounds(SimulatedRounds):
             return order
         own = among(self._secret_sample, assigned_clients(self.state.spec, worker.index))
         return order.model_copy(update={"clients": format_indexes(own), "evaluators": order.clients})
-
-    def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Drop the training time, which is the sum over the sampled clients, and why some of them trained in turn."""
-        return report.model_copy(update={"seconds": 0.0, "unbatched": ()})
 
     def on_progress(self, current: Round, now: float) -> None:
         """Record nothing, because the fraction of clients that are done reveals their number."""

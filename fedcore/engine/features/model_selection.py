@@ -81,11 +81,6 @@ class ModelSelection(Feature):
         best = f"its best value was {own.best_value:.4g} after {count(own.best_version or 0, 'round')}"
         return EndRequest(EndReason.NO_IMPROVEMENT, f"{own.metric} did not improve in {count(own.stalled, 'evaluation')}; {best}")
 
-    def progress(self) -> dict[str, Any]:
-        """Return the main metric and its best value."""
-        own = self.selection
-        return {"main_metric": own.metric, "best_version": own.best_version, "best_value": own.best_value}
-
     def retained(self) -> list[int]:
         """Return the best version."""
         return [] if self.selection.best_version is None else [self.selection.best_version]

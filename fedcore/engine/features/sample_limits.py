@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import Feature, refuse
 
 if TYPE_CHECKING:
+    from fedcore.engine.messages import Fault
     from fedcore.protocol.messages import Hello
 
 
 class SampleLimits(Feature):
     """Checks the samples that a worker registers with."""
 
-    def refusal(self, hello: Hello) -> str:
-        """Return which limit the worker exceeds, or an empty string."""
+    def check_worker(self, hello: Hello) -> Fault | None:
+        """Refuse a worker that exceeds its limit."""
         spec = self.state.spec
         limit, claimed = spec.workers.sample_limit(hello.index), max(hello.samples, hello.eval_samples)
         if limit is not None and claimed > limit:
-            return f"{claimed} samples; the job allows {limit} for each worker (spec.workers.maxSamples)"
-        return ""
+            return refuse(f"{claimed} samples; the job allows {limit} for each worker (spec.workers.maxSamples)")
+        return None

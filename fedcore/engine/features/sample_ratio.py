@@ -8,9 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import Feature, refuse
+from fedcore.engine.messages import Fault
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.capabilities import Capability
+from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason
 from fedcore.text import first_names
 
@@ -50,17 +52,16 @@ class SampleRatio(Feature):
         self._counted_late: set[int] = set()
         """Workers that learn their samples only by training. Their claim is the largest count that they have reported."""
 
-    def refusal(self, hello: Hello) -> str:
-        """Refuse a worker whose claim is out of proportion to those of all others."""
-        index = self._suspect(hello)
-        return "" if index is None or self._missing(index) else self._describe("this worker", hello.samples)
-
-    def deferral(self, hello: Hello) -> str:
-        """Let it wait if the claims that are still missing could change the verdict."""
-        index = self._suspect(hello)
-        if index is None or self._counted_late - self._claims.keys():  # those can report only if rounds take place
-            return ""
-        return f"waiting for {first_names(self._missing(index), 3)} to register, because so far {self._describe('it', hello.samples)}"
+    def check_worker(self, hello: Hello) -> Fault | None:
+        """Refuse a worker whose claim is out of proportion, or let it wait while missing claims could change the verdict."""
+        if (index := self._suspect(hello)) is None:
+            return None
+        if not (missing := self._missing(index)):
+            return refuse(self._describe("this worker", hello.samples))
+        if self._counted_late - self._claims.keys():  # those workers can report a count only if rounds take place
+            return None
+        problem = self._describe("it", hello.samples)
+        return Fault(FaultCode.BUSY, f"waiting for {first_names(missing, 3)} to register, because so far {problem}")
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
         """Record the claim of a worker that has loaded its data."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.engine.feature import Feature
+from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.sampling import sampling_order
 from fedcore.protocol.messages import MAX_SAMPLES, TaskKind
 from fedcore.transforms.weight_cap import SAMPLES_NEEDED, sample_limit
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.engine.membership import Worker
+    from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.protocol.messages import Hello, UpdateReport
@@ -28,9 +29,9 @@ class ShareLimit(Feature):
         self._restored: dict[int, int] = {}
         """By index: the samples of the workers that were live at the checkpoint."""
 
-    def refusal(self, hello: Hello) -> str:
+    def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a worker that does not know its samples yet."""
-        return SAMPLES_NEEDED if hello.samples_unknown else ""
+        return refuse(SAMPLES_NEEDED) if hello.samples_unknown else None
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:
         """Set the cap. A round that reopens after a restart has no live workers yet, so it repeats its sample among the saved ones."""

@@ -30,6 +30,7 @@ class StrategyRounds(Feature):
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
+        state.needs_initial_weights = False  # the strategy can create them
         self._notes = RoundNotes()
         self._clients = self._left_out = 0
         """Simulated clients that have contributed to the open round, and that were rejected."""

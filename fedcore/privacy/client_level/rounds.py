@@ -48,6 +48,8 @@ class ClientPrivateRounds(PlainRounds):
     def redact_report(self, report: UpdateReport) -> UpdateReport:
         """Give each update the weight 1. This includes the empty sum of a process whose clients were not sampled."""
         kept = {name: getattr(report, name) for name in (_KEPT | _METRICS if self._reveals_metrics else _KEPT)}
+        if self.state.spec.simulation is not None:
+            kept["seconds"] = 0.0  # the training time is a sum over the secret sample, and would reveal its size
         statistics = {name: text for name, text in report.statistics.items() if self._reveals_metrics and not reveals_scores(text)}
         return UpdateReport(samples=1, statistics=statistics, **kept)
 

@@ -1,0 +1,69 @@
+"""Pool the workers' evaluations of a global model into one `VersionEvaluated` event."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.engine.feature import allowed_samples, sample_bound
+from fedcore.engine.state import Stage
+from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
+from fedcore.protocol.events import VersionEvaluated
+from fedcore.spec.main_metric import TEST_PREFIX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from fedcore.engine.feature import Feature
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.messages import UpdateReport
+    from fedcore.spec import Spec
+
+
+def evaluation_of(features: Iterable[Feature], report: UpdateReport, worker: Worker, spec: Spec) -> ClientMetrics | None:
+    """Return the metrics of a report with their weight, which is limited by `allowed_samples`; None if it has none."""
+    samples = min(report.eval_samples, allowed_samples(features, report, sample_bound(spec, worker, evaluation=True)).stop - 1)
+    evaluation = ClientMetrics.of_evaluation(report)._replace(samples=samples)
+    return None if evaluation.is_empty else evaluation
+
+
+def summarize_evaluation(
+    state: SharedState, features: Iterable[Feature], version: int, own: Mapping[int, ClientMetrics], tests: Mapping[int, ClientMetrics]
+) -> VersionEvaluated:
+    """Pool the evaluations of a global model by the workers that train and by the others. The caller records the returned event."""
+    validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
+    values, pooled, details = validation.pool()
+    tested = test.pool()
+    server = {
+        f"server_{name}" if name in values or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX)) else name: value
+        for name, value in state.server_metrics.items()
+    }
+    # A task's own name with the prefix must not pass for the result on the test set.
+    hidden = [name for name in (*values, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
+    event = VersionEvaluated(
+        version=version,
+        samples=validation.samples,
+        workers=len(own),
+        final=state.stage is Stage.EVALUATING or None,
+        clients=validation.clients or None,
+        test_samples=test.samples or None,
+        metrics=_merge(values, hidden, tested.values) | server,
+        server=[*server] or None,
+        metric_samples=_merge(find_partial(own.values(), values, pooled), hidden, find_partial(tests.values(), *tested[:2])) or None,
+        noisy=[name for name in values if name not in hidden and state.has_noisy_metrics] or None,
+        pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
+        details=_merge(details, hidden, tested.details) or None,
+    )
+    return note_evaluation(state, features, event)
+
+
+def note_evaluation(state: SharedState, features: Iterable[Feature], event: VersionEvaluated) -> VersionEvaluated:
+    """Make an evaluation the latest one, and return its event with what the features add."""
+    for feature in features:
+        event = feature.on_evaluated(event)
+    state.metrics, state.metrics_version, state.evaluation = dict(event.metrics), event.version, event
+    return event
+
+
+def _merge(own: Mapping[str, Any], hidden: Sequence[str], tests: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in own.items() if name not in hidden} | {TEST_PREFIX + name: value for name, value in tests.items()}
