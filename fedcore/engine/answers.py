@@ -1,4 +1,4 @@
-"""The kinds of answer that an `UpdateReport` can carry. Only `classify` looks at which of its fields are set."""
+"""Classify an `UpdateReport` by the fields that are set, so that the rest of the engine can match on a type."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class UploadedAnswer:
-    """An update or the initial weights. The upload has passed its checks."""
+    """An uploaded update, or the initial weights. The upload has passed validation."""
 
     upload: str
 
@@ -40,14 +40,14 @@ class CompletedAnswer:
 
 @dataclass(frozen=True, slots=True)
 class DeferredAnswer:
-    """The worker has trained or evaluated, and withholds the result until the `RoundProtocol` asks for it."""
+    """The worker has trained or evaluated, but keeps the result until the `RoundProtocol` asks for it, as in secure aggregation."""
 
     content: SumAnswer
 
 
 @dataclass(frozen=True, slots=True)
 class StepAnswer:
-    """The answer to an order of the `RoundProtocol`."""
+    """The answer to one step of the `RoundProtocol`'s exchange, such as key shares in secure aggregation."""
 
     content: SumAnswer
 

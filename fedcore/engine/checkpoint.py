@@ -10,16 +10,17 @@ from fedcore.engine.workload import Pace  # noqa: TC001 - pydantic reads the ann
 
 
 class EngineState(BaseModel):
-    """State after a closed round. An open round is not saved: after a restart it collects its updates again.
+    """The engine's state after a closed round.
 
-    Other entries belong to features, see `Feature.save`.
+    An open round is not saved: after a restart it collects its updates again. Features add their entries as extra fields, see
+    `Feature.save`.
     """
 
     model_config = ConfigDict(extra="allow")
 
     version: int
     base: str = ""
-    """Id of that global model: the checksum of its file."""
+    """ID of the global model: the checksum of its file."""
     size_bytes: int = 0
     sha256: str = ""
     """SHA-256 of the file, if the round protocol needs it."""
@@ -30,10 +31,10 @@ class EngineState(BaseModel):
     metrics: dict[str, float] = {}
     metrics_version: int | None = None
     counted: dict[int, int] = {}
-    """By index: the last round whose update is in the global model, see `TaskOrder.counted`."""
+    """For each worker index, the last round that included the worker's update. See `TaskOrder.counted`."""
     retained: list[int] = []
     """Earlier versions that stay on disk, see `Feature.retained`."""
 
     def to_json(self) -> dict[str, Any]:
-        """Return the state as JSON, without what is known only when the global model has been written."""
+        """Return the state as JSON, without the checksums and the size, which are known only after the model file is written."""
         return self.model_dump(mode="json", exclude={"base", "size_bytes", "sha256"})

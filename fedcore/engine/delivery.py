@@ -1,4 +1,4 @@
-"""After a job has succeeded: hand the final model to the sites that were away, as they return. The job's result does not change."""
+"""Deliver the final model to sites that were offline when the job succeeded. This does not change the job's result."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Delivery(Engine):
-    """Repeats the stage FINISHING for some sites, and then the end of the job. Call `restore` before `start`.
+    """An engine that repeats only the FINISHING stage, for the given sites, and then ends. Call `restore` before `start`.
 
     Parameters
     ----------
@@ -58,13 +58,13 @@ class Delivery(Engine):
         return Phase.SUCCEEDED
 
     def phase_for(self, site: str) -> Phase:
-        """Return the phase that a site is told. One that is waited for starts its workers."""
+        """Return the phase to report to a site: running if it still lacks the model, so that it starts its workers."""
         return Phase.RUNNING if site in self._waiting and self.end is None else Phase.SUCCEEDED
 
     def start(self, now: float) -> list[msg.Effect]:
-        """Order the workers of the sites to finish."""
+        """Give the ``finish`` task to the workers of the sites."""
         final = self.dispatcher.final
-        sites = [site for site in self.spec.workers.sites if site.name in self._waiting]  # a suspended one may be admitted again
+        sites = [site for site in self.spec.workers.sites if site.name in self._waiting]  # includes suspended sites: they may return
         final.begin(TaskKind.FINISH, [index for site in sites for index in self._slots(site)], now)
         final.stop_reason = str(self._end.reason)
         self.state.enter(Stage.FINISHING)  # without a time limit

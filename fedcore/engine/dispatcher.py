@@ -1,4 +1,4 @@
-"""The round machinery that a job and a relay share: it answers the calls of workers and routes them to the current stage."""
+"""Answer the workers' calls and route them to the current stage. Both jobs and relays are built on this."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ _ROUND_STAGES = (Stage.OPEN, Stage.SUMMING, Stage.CLOSING)
 
 
 class Dispatcher:
-    """Carries out one task at a time with the workers, and returns to BETWEEN. Its owner decides which task is next.
+    """Runs one stage with the workers, then returns to BETWEEN. Its owner, a `Driver`, decides which stage comes next.
 
-    The owner starts a task with `Initialization.begin`, `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and
+    The owner starts a stage with `Initialization.begin`, `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and
     collects the effects with `run`.
 
     Parameters
@@ -49,9 +49,9 @@ class Dispatcher:
     state : SharedState
     protocol : RoundProtocol
     features : sequence of Feature
-        Without the protocol.
+        The optional features. The protocol is appended to them.
     checkpoint : callable
-        Returns what to store with the global model of a given number.
+        Takes a version, and returns the engine state to store with it.
     now : float
         Monotonic seconds.
     """
@@ -70,9 +70,11 @@ class Dispatcher:
         """Sessions that have been told to stop."""
         self._shutdown_deadline: float | None = None
         self._was_asked = False
-        """Whether the last input was only a question about a round. Most inputs are, and nothing follows from them."""
+        """Whether the last input was only a query during a round, such as a request for a task. Most inputs are, and `run` can then usually
+        skip advancing the stage.
+        """
         self._stage_deadline: float | None = None
-        """The time at which the stage next needs to advance, possibly infinite; None unless it is known since the last advance."""
+        """Cached time at which the stage next needs to advance, possibly infinite. None if it has to be recomputed."""
         self.protocol = protocol
         self.features = (*features, protocol)
         self.sessions = Sessions(state, protocol, self.features)
@@ -123,9 +125,9 @@ class Dispatcher:
                 assert_never(event)
 
     def run(self, advance: Callable[[float], None], now: float) -> list[msg.Effect]:
-        """Apply everything that follows from the time and the last input, and return the effects.
+        """Apply all consequences of the last input and of the time that has passed, and return the effects.
 
-        ``advance`` is the owner's step. It makes at most one transition, and is repeated until nothing changes.
+        ``advance`` is the owner's transition function. It makes at most one transition per call, and is called until the state settles.
         """
         state, self._now = self._state, now
         changed = self._propagate(now)
@@ -146,7 +148,7 @@ class Dispatcher:
         return effects
 
     def _is_settled(self, now: float) -> bool:
-        """Return whether neither the last input nor the time can have given the stage a reason to advance."""
+        """Return whether advancing the stage can be skipped: the last input changed nothing, and no deadline has passed."""
         if not self._was_asked or self._state.changed or self._stage_deadline is None or now >= self._stage_deadline:
             return False
         return all(isinstance(effect, msg.Answer) and isinstance(effect.reply, msg.UploadAnswer) for effect in self._state.effects)
@@ -183,7 +185,7 @@ class Dispatcher:
         return min((at for at in times if at is not None), default=math.inf)
 
     def _propagate(self, now: float) -> bool:
-        """If the state has changed, end the job if that is due, and answer the affected long polls. Return whether it had changed."""
+        """React to a change of state: apply a pending end, and answer the affected long polls. Return whether there was a change."""
         state, polls = self._state, self.sessions.polls
         if not state.changed:
             return False
@@ -203,7 +205,8 @@ class Dispatcher:
         state = self._state
         if state.stage is Stage.ENDED:
             return
-        delta = None if state.closed is None else state.spec.download_compression  # a crash may have damaged earlier deltas
+        # Offer a delta only for a model that this process aggregated: a crash may have damaged earlier deltas.
+        delta = None if state.closed is None else state.spec.download_compression
         state.model = GlobalModel(event.version, event.base, event.size_bytes, event.sha256, delta)
         self.training.record_closed()
         state.record(
@@ -246,7 +249,8 @@ class Dispatcher:
             return
         if parked.with_answer and self._state.stage is Stage.FINISHING and worker.index in self.final.away:
             self.sessions.polls.take(worker.session, PollKind.TASK)
-            self._state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT))  # a repeated evaluation would look like the answer to finish
+            # If this response were lost, the worker would resend its evaluation, which would pass for the answer to `finish`.
+            self._state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT))
             return
         if (order := self._send_order(worker, now)) is None:
             return
@@ -348,7 +352,7 @@ class Dispatcher:
                 reply = self.final.accept(worker, answer, report)
             case DeferredAnswer() if self.final.is_for(event.round, report.base):
                 reply = self.final.accept(worker, answer, report)
-            case DeclinedAnswer() if self.final.is_for(event.round):  # not by base: an aborted round has the same one
+            case DeclinedAnswer() if self.final.is_for(event.round):  # match by round, not by base: an aborted round has the same base
                 self._discard(report)
                 reply = self.final.accept(worker, answer, report)
             case _:
@@ -425,7 +429,7 @@ class Dispatcher:
             return
         self.sessions.remove(worker, event.reason, now)
         self._state.answer(event.ticket, msg.Empty())
-        if worker.index in self._state.spec.workers.site_slots:  # it may be repaired at any time, like a site that is switched off
+        if worker.index in self._state.spec.workers.site_slots:  # never give up on a site: its operator may repair it at any time
             return
         match event.reason.partition(": "):
             case ("invalid", ": ", text):  # a retry would fail too
@@ -439,14 +443,15 @@ class Dispatcher:
         state, replicas = self._state, self._state.spec.workers.trainers
         state.failures.add(worker.index, failure)
         alike = state.failures.alike(failure)
-        # A task that has worked before may work again after a restart. A rejected update would be made from the same weights and seed.
+        # A task that succeeded in an earlier round may succeed again after a restart. A rejected update gets no such benefit of the doubt,
+        # because a retry starts from the same weights and seed.
         has_worked = self.protocol.has_updates() or (failure.reason is EndReason.TASK_FAILED and bool(state.version))
         tolerated = replicas - (1 if worker.index in state.spec.workers.site_slots else state.required)  # a site can repair its data
         if state.end is None and not has_worked and alike > tolerated and state.failures.is_repeated(failure):
             state.stop(failure.reason, failure.describe(alike, replicas))
 
     def check_limits(self, now: float) -> EndRequest | None:
-        """Return the failure of a job that did not start in time, or that has too few workers left for a quorum."""
+        """Return an end request if the job did not start in time, or has permanently lost workers that it needs. Otherwise return None."""
         state, replicas, gone = self._state, self._state.spec.workers.trainers, self._state.gone
         if state.pending_end is not None or state.stage in FINAL_STAGES:
             return None
@@ -476,5 +481,5 @@ class Dispatcher:
 
 
 def _poll_end(worker: Worker, wait_seconds: float, now: float) -> float:
-    """Return the latest time to answer a long poll. A worker that waits longer than its interval would count as lost."""
+    """Return the deadline of a long poll. It is capped at one heartbeat interval, so that a waiting worker never counts as lost."""
     return now + min(max(wait_seconds, 0.0), worker.interval)

@@ -1,4 +1,4 @@
-"""The interface between the runtime and the owner of a `Dispatcher`: a job or a relay."""
+"""The interface through which the coordinator's runtime drives an engine, whether of a job or of a relay."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ _FeatureT = TypeVar("_FeatureT", bound="Feature")
 
 
 class Driver(ABC):
-    """Decides which task the workers get next. The properties are read-only views of ``state``; all times are monotonic seconds."""
+    """Owns a `Dispatcher`, and decides which stage comes next.
+
+    The properties are read-only views of ``state``. All times are monotonic seconds.
+    """
 
     state: SharedState
     dispatcher: Dispatcher
@@ -59,7 +62,7 @@ class Driver(ABC):
         return Phase.RUNNING if self.quorum.met else Phase.DEGRADED
 
     def phase_for(self, site: str) -> Phase:  # noqa: ARG002 - for subclasses
-        """Return the phase that a site is told."""
+        """Return the phase to report to a site."""
         return self.phase
 
     @property

@@ -1,8 +1,8 @@
 """The engine: decides what happens in a job, as a function of (state, input, now).
 
-It takes inputs and returns effects. It has no I/O, no clock and no randomness: the time is an argument. `Engine.next_deadline` says when it
-needs the next `Tick`. An input is handled before the deadlines that have passed meanwhile, so a slow coordinator does not make a punctual
-worker late.
+It takes inputs and returns effects, and has no I/O, clock or randomness: the time is an argument. `Engine.next_deadline` says when it needs
+the next `Tick`. An input is handled before any deadline that passed while it waited, so a slow coordinator does not make a punctual worker
+late.
 
 `Engine` sequences the stages (`fedcore.engine.state`) and enforces the limits of the job. A `Dispatcher` carries out each stage with the
 workers. Everything optional is a `RoundProtocol` or a `Feature`.
@@ -60,11 +60,11 @@ class Engine(Driver):
         self.dispatcher = Dispatcher(state, protocol, features, self._checkpoint, now)
         self._active_since = now - active_seconds
         self._told_to_end = False
-        """Whether the supervisor wants the job to end. The stages after the last round then wait for no one."""
+        """Whether the supervisor has asked the job to end. If so, the final stages do not wait for workers."""
 
     @property
     def size(self) -> dict[str, int]:
-        """Rounds, workers and required updates, as in events."""
+        """The numbers of rounds, workers and required updates, under the names that events use."""
         return {
             "rounds": self.spec.rounds,
             "workers": self.spec.workers.replicas,
@@ -97,7 +97,7 @@ class Engine(Driver):
         else:
             self.dispatcher.handle(event, now)
         if self.stage is Stage.BETWEEN and self._is_trained:
-            self.state.pending_end = None  # the last round is on disk, so a failure while it was written does not matter
+            self.state.pending_end = None  # training is complete, so ignore a failure that arose while the last round was being written
             self._begin_final(TaskKind.EVALUATE, now)
         return self.dispatcher.run(self._advance, now)
 
@@ -116,7 +116,7 @@ class Engine(Driver):
         """Make at most one transition."""
         if self.stage is Stage.BETWEEN and self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
-        elif self.stage in FINAL_STAGES:  # the job has succeeded, so its limits only cut these stages short
+        elif self.stage in FINAL_STAGES:  # training has succeeded, so the job's limits can shorten these stages but not fail it
             if self.dispatcher.final.advance(now, hurry=self._told_to_end or self._is_out_of_time(now)):
                 self._end_final(now)
         else:
@@ -135,7 +135,7 @@ class Engine(Driver):
             self.dispatcher.initialization.begin(now, layout_only=from_file, optional=from_file or not state.needs_initial_weights)
         elif self.members.live_count >= self.required:
             self._open_round(now)
-        elif state.armed_at is None:  # a round that cannot open misses its deadlines too
+        elif state.armed_at is None:  # the round cannot open yet, but its deadline starts to run
             state.armed_at = now
         elif state.is_overdue(now):
             state.miss_deadline(self.version + 1, 0, now)
@@ -145,7 +145,7 @@ class Engine(Driver):
         self.dispatcher.training.open(now, evaluate=self.state.is_model and every > 0 and version % every == 0)
 
     def _begin_final(self, kind: TaskKind, now: float) -> None:
-        """Give a task to every worker that has ever registered: after a restart, they may still return."""
+        """Begin a final stage with every worker that has ever registered, since absent ones may still return after a restart."""
         indexes = [index for index in self.members.attempts if index < self.spec.workers.replicas]
         is_closed = self.state.metrics_version == self.version and self.dispatcher.protocol.evaluates_once
         self.dispatcher.final.begin(kind, () if kind is TaskKind.EVALUATE and (is_closed or not self.state.is_model) else indexes, now)
@@ -163,7 +163,7 @@ class Engine(Driver):
             state.undelivered = tuple(site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots))
             state.stop(*(state.early_success or EndRequest(EndReason.COMPLETED, "")))
             return
-        if not self._is_evaluated:  # after a restart, fewer workers may have answered than before it
+        if not self._is_evaluated:  # keep an evaluation from before a restart: fewer workers may have answered this time
             self._record_final_evaluation()
         self._begin_final(TaskKind.FINISH, now)
 
@@ -195,12 +195,15 @@ class Engine(Driver):
 
     @property
     def round_deadline(self) -> float | None:
-        """When the open round, or another stage that waits for workers, is out of time; None if none is open."""
+        """Deadline of the open round, or of another stage that waits for workers; None if there is none."""
         return self.state.deadline
 
     @property
     def _loss_deadline(self) -> float | None:
-        """When the job fails for lack of a quorum. Never after the last round, nor before workers could register after a restart."""
+        """When the job fails for lack of a quorum; None if it has one, waits forever, or has finished training.
+
+        After a restart, workers always get time to register again first.
+        """
         at = None if self.stage in FINAL_STAGES else self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
         return None if at is None else max(at, self.state.rejoin_until)
 
@@ -208,7 +211,7 @@ class Engine(Driver):
         return self.active_deadline is not None and now >= self.active_deadline
 
     def _name_missing(self, ending: EndRequest) -> EndRequest:
-        """Add who was missing to the end of a job with sites, whose logs the organizer cannot read."""
+        """Add the missing workers to the message of a timeout, if the job has sites: the organizer cannot read their logs."""
         missing = self.missing if self.spec.workers.sites and ending.reason in _WAITED_TOO_LONG else []
         return ending._replace(message=". ".join([ending.message, *(one.sentence for one in missing)]))
 
@@ -232,15 +235,17 @@ class Engine(Driver):
     # -- changes while the job runs, and restarts of the coordinator -----------------------------------------------------------------------
 
     def _change_spec(self, spec: Spec, now: float) -> None:
-        """Apply the fields that may change while the job runs. Fields that define its result stay the same."""
+        """Apply an edit of the spec. Fields that must not change while the job runs keep their old values."""
         old, before = self.spec, self.size
         kept = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
         kept["task"] = old.task.model_copy(update={"stall_seconds": spec.task.stall_seconds})
         spec = spec.model_copy(update={**kept, "rounds": max(spec.rounds, old.rounds)})
-        if old.workers.evaluators or spec.workers.evaluators:  # their indexes are the highest
+        # Evaluators have the highest indexes, so resizing would change the workers' roles.
+        if old.workers.evaluators or spec.workers.evaluators:
             sizes = {"replicas": old.workers.replicas, "evaluators": old.workers.evaluators}
             spec = spec.model_copy(update={"workers": spec.workers.model_copy(update=sizes)})
-        evaluation = spec.evaluation.model_copy(update={"baselines": old.evaluation.baselines})  # it is one of the workers' terms
+        # The baselines are among the terms that the workers have accepted.
+        evaluation = spec.evaluation.model_copy(update={"baselines": old.evaluation.baselines})
         spec = spec.model_copy(update={"evaluation": evaluation})
         for feature in self.dispatcher.features:
             spec = feature.pin(spec)
@@ -270,8 +275,8 @@ class Engine(Driver):
     def restore(self, saved: EngineState, now: float, lost_seconds: float = 0.0, evaluations: Sequence[VersionEvaluated] = ()) -> None:
         """Resume from a checkpoint, before `start`.
 
-        ``lost_seconds`` is how long the previous coordinator had been without a quorum. ``evaluations`` are those of the checkpoint's
-        global model, which are only in the event log.
+        ``lost_seconds`` is how long the previous coordinator had been without a quorum. ``evaluations`` are the evaluations of the
+        checkpoint's model. They come from the event log, because they took place after the checkpoint was written.
         """
         state, saved = self.state, saved.model_copy(deep=True)
         state.model = GlobalModel(saved.version, saved.base, saved.size_bytes, saved.sha256)
@@ -285,6 +290,6 @@ class Engine(Driver):
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
-            if event.final and not self._is_trained:  # the run had ended, and now continues as if it had not
+            if event.final and not self._is_trained:  # a finished run is being extended: ignore its final evaluation
                 continue
             note_evaluation(state, self.dispatcher.features, event)

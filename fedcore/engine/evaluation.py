@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def evaluation_of(features: Iterable[Feature], report: UpdateReport, worker: Worker, spec: Spec) -> ClientMetrics | None:
-    """Return the metrics of a report with their weight, which is limited by `allowed_samples`; None if it has none."""
+    """Return the validation metrics of a report, or None if it has none. Their weight is capped by `allowed_samples`."""
     samples = min(report.eval_samples, allowed_samples(features, report, sample_bound(spec, worker, evaluation=True)).stop - 1)
     evaluation = ClientMetrics.of_evaluation(report)._replace(samples=samples)
     return None if evaluation.is_empty else evaluation
@@ -30,7 +30,10 @@ def evaluation_of(features: Iterable[Feature], report: UpdateReport, worker: Wor
 def summarize_evaluation(
     state: SharedState, features: Iterable[Feature], version: int, own: Mapping[int, ClientMetrics], tests: Mapping[int, ClientMetrics]
 ) -> VersionEvaluated:
-    """Pool the evaluations of a global model by the workers that train and by the others. The caller records the returned event."""
+    """Pool the evaluations of a global model, and return the event for the caller to record.
+
+    ``own`` has the validation metrics of the workers that train, and ``tests`` the test metrics of those that only evaluate, by index.
+    """
     validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
     values, pooled, details = validation.pool()
     tested = test.pool()
@@ -38,7 +41,7 @@ def summarize_evaluation(
         f"server_{name}" if name in values or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX)) else name: value
         for name, value in state.server_metrics.items()
     }
-    # A task's own name with the prefix must not pass for the result on the test set.
+    # Drop validation metrics named `test_*`: they would be mistaken for test-set results.
     hidden = [name for name in (*values, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
     event = VersionEvaluated(
         version=version,
@@ -58,7 +61,7 @@ def summarize_evaluation(
 
 
 def note_evaluation(state: SharedState, features: Iterable[Feature], event: VersionEvaluated) -> VersionEvaluated:
-    """Make an evaluation the latest one, and return its event with what the features add."""
+    """Pass an evaluation through the features, store it as the job's latest one, and return the resulting event."""
     for feature in features:
         event = feature.on_evaluated(event)
     state.metrics, state.metrics_version, state.evaluation = dict(event.metrics), event.version, event

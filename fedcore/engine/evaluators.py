@@ -1,6 +1,6 @@
 """Workers that only evaluate (``workers.evaluators``). They evaluate a global model while the others train from it.
 
-They are no part of a round's quorum or aggregate, so features and round protocols never see them.
+They do not count towards a round's quorum or aggregate, so features and round protocols never see them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Evaluators:
-    """Orders the evaluation of the open round's global model, and says how long the round has to wait for it."""
+    """Asks the evaluators to evaluate the open round's base, and decides how long the round waits for them."""
 
     def __init__(self, state: SharedState, sessions: Sessions, now: float) -> None:
         self._state = state
@@ -37,7 +37,7 @@ class Evaluators:
         return state.round.pending_tests if state.round is not None and state.stage is Stage.OPEN else set()
 
     def begin(self) -> None:
-        """Ask all of them to evaluate the base of the round that has just opened."""
+        """Ask all evaluators to evaluate the base of the round that has just opened."""
         workers = self._state.spec.workers
         self._pending.update(range(workers.trainers, workers.replicas))
 
@@ -46,7 +46,7 @@ class Evaluators:
         return worker.index in self._pending and version == self._state.version
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the order of a worker that is waiting for one."""
+        """Return the order for an evaluator that asks for a task, or None if it has nothing to do."""
         state = self._state
         if worker.index not in self._pending or state.model is None:
             return None
@@ -54,7 +54,7 @@ class Evaluators:
         return TaskOrder(kind=TaskKind.EVALUATE, round=state.model.version, base=state.model.to_wire(), work=work, evaluate=True)
 
     def accept(self, worker: Worker, version: int, report: UpdateReport) -> SubmitReply:
-        """Take an evaluation. After an invalid one, the round continues without it."""
+        """Accept an evaluator's report. If it is invalid, the round continues without it."""
         state = self._state
         if state.round is None or state.model is None or not self.expects(worker, version) or report.base != state.model.base:
             return SubmitReply(result=str(Result.STALE), reason="this answer is not needed anymore")
@@ -69,7 +69,10 @@ class Evaluators:
 
     @property
     def awaited_until(self) -> float:
-        """Until when the open round waits: to its deadline for a live worker, and for an absent one as long as a restart takes."""
+        """The time until which the open round waits for evaluators.
+
+        It waits for a live evaluator until the round's deadline, and for an absent one as long as a restart takes.
+        """
         return min(max(map(self._returns_by, self._pending), default=-math.inf), self._state.deadline or math.inf)
 
     def _returns_by(self, index: int) -> float:
@@ -82,7 +85,7 @@ class Evaluators:
         return max(loading, self._sessions.lost_at.get(index, self._started_at) + RETURN_SECONDS)
 
     def check_limits(self) -> EndRequest | None:
-        """Return the failure of a job whose main metric needs these workers, if all have failed for good."""
+        """Return an end request if the main metric is a test metric and all evaluators have failed permanently, else None."""
         state = self._state
         workers, metric = state.spec.workers, state.spec.evaluation.metric or ""
         gone = [state.given_up[index] for index in range(workers.trainers, workers.replicas) if index in state.given_up]

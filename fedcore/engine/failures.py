@@ -1,4 +1,4 @@
-"""Recognize workers that fail in the same way, so that a job that cannot succeed ends soon and names the cause."""
+"""Detect when many workers fail in the same way, so that a hopeless job ends early and reports the cause."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ class Failure:
     """How a worker failed: its task raised an error, or its update was rejected twice."""
 
     reason: EndReason
-    """Reason of the job's end if too many workers fail in this way."""
+    """The job's end reason if too many workers fail in this way."""
     cause: str
-    """What the failures of different workers have in common: the type and location of an error, or the check that an update failed."""
+    """The key by which failures are compared: the type and location of an error, or the check that an update failed."""
     detail: str = field(default="", compare=False)
 
     @classmethod
     def of_task(cls, text: str) -> Failure:
-        """Return the failure of a task. The first line says what failed and where; the rest may differ between workers."""
+        """Create a failure from a task's error text. Only its first line (what failed, and where) is compared between workers."""
         first, _, rest = text.partition("\n")
         return cls(EndReason.TASK_FAILED, first, rest)
 
     @classmethod
     def of_update(cls, rejection: Rejection, detail: str) -> Failure:
-        """Return the failure of a worker whose updates are rejected."""
+        """Create a failure for a worker whose updates were rejected."""
         return cls(EndReason.UPDATES_REJECTED, str(rejection), detail)
 
     def describe(self, workers: int, replicas: int) -> str:
-        """Return the message of a job that ends because of this."""
+        """Return the job's end message, given that ``workers`` of ``replicas`` workers have failed in this way."""
         text = f"{self.cause}: {self.detail}" if self.detail else self.cause
         if self.reason is EndReason.TASK_FAILED:
             return f"the task failed in the same way on {workers} of {replicas} workers: {text}"
@@ -55,17 +55,20 @@ class Failures:
         self._occurrences.clear()
 
     def describe_last(self, index: int) -> str:
-        """Return how a worker has failed last, or an empty string."""
+        """Return a description of a worker's last failure, or "" if it has none."""
         return "" if (last := self._last.get(index)) is None else f"{last.cause}: {last.detail}".removesuffix(": ")
 
     def alike(self, failure: Failure) -> int:
-        """Return the number of workers whose last failure is the same."""
+        """Return the number of workers whose last failure equals this one."""
         return sum(last == failure for last in self._last.values())
 
     def repeated_by(self, indexes: set[int]) -> Failure | None:
-        """Return the last failure of one of these workers that happened more often than once for each who had it; None if there is none."""
+        """Return a recurring failure among the last failures of these workers, or None.
+
+        A failure is recurring if it has occurred more often than there are workers whose last failure it is.
+        """
         return next((last for index, last in self._last.items() if index in indexes and self._occurrences[last] > self.alike(last)), None)
 
     def is_repeated(self, failure: Failure) -> bool:
-        """Return whether it happened more than once. A single failure may be specific to one machine."""
+        """Return whether a failure has occurred more than once. A single occurrence may be specific to one machine."""
         return self._occurrences[failure] > 1

@@ -22,9 +22,12 @@ if TYPE_CHECKING:
 
 
 class Feature:
-    """Hooks into the life of a job. Each does nothing by default, so a feature overrides only those that it needs.
+    """An optional part of a job, such as privacy or model selection. Subclasses override the hooks that they need.
 
-    `fedcore.coordinator.assembly.build_engine` selects the features of a job. Like the engine, they have no I/O and no clock.
+    `fedcore.coordinator.assembly.build_engine` selects the features of a job. The engine calls each hook on all of them in order, and on
+    the `RoundProtocol` last. A hook that returns a changed copy of its argument receives the result of the previous feature.
+
+    Like the engine, a feature has no I/O and no clock. It reads and changes the job through ``state``.
     """
 
     def __init__(self, state: SharedState) -> None:
@@ -40,22 +43,22 @@ class Feature:
         return None
 
     def evictions(self) -> Iterable[tuple[Worker, str]]:
-        """Return the workers that have to register again because of another's registration, each with the reason."""
+        """Return the workers to remove after a registration, each with the reason. They have to register again."""
         return ()
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
-        """Return the reply to an accepted registration."""
+        """Handle an accepted registration, and return the reply, which a feature may extend."""
         return welcome
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
-        """Return the order that is sent to a worker."""
+        """Return the order to send to a worker. A feature may extend or replace it."""
         return order
 
     def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
-        """Observe the answer to a task, whether or not it is accepted."""
+        """Observe a worker's report, before the engine decides whether to accept it."""
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:
-        """Return the sample counts that a report may claim."""
+        """Return the range of sample counts that a report may claim. ``allowed`` is the range so far."""
         return allowed
 
     # -- rounds ----------------------------------------------------------------------------------------------------------------------------
@@ -64,22 +67,25 @@ class Feature:
         """Prepare a round that has just opened."""
 
     def on_progress(self, current: Round, now: float) -> None:
-        """Observe the heartbeat of a participant."""
+        """Observe the open round after a participant has reported its progress in a heartbeat."""
 
     def on_accept(self, report: UpdateReport, weight: int) -> int:
-        """Return the aggregation weight of an update that the open round has accepted."""
+        """Return the aggregation weight of an update that the open round has accepted. ``weight`` starts as its number of samples."""
         return weight
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Return why the open round has to be the last, if so. With a successful reason, the current global model becomes the final one."""
+        """Return an end request if the open round should be abandoned, else None.
+
+        If the reason is a success, the round's base becomes the final model. Otherwise the job fails.
+        """
         return None
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Return why the job fails instead of closing this round, if it does."""
+        """Return an end request if the job should fail rather than aggregate this complete round, else None."""
         return None
 
     def describe_shortage(self) -> str:
-        """Return why the current round lacks usable answers, if this feature knows."""
+        """Return an explanation to append to the message of a job that has lost its quorum, or "" if there is none."""
         return ""
 
     def summary(self) -> dict[str, Any]:
@@ -87,46 +93,49 @@ class Feature:
         return {}
 
     def on_written(self, saved: Mapping[str, Any]) -> None:
-        """Observe the state that was stored with a new global model."""
+        """Observe the checkpoint entries of a new global model, once it is on disk."""
 
     def awaits(self, worker: Worker, round_number: int) -> bool:
-        """Return whether this feature takes the worker's update for a round that has closed."""
+        """Return whether this feature still wants the worker's update, although its round has closed."""
         return False
 
     def take(self, worker: Worker, event: SubmitUpdate, arrived: float) -> None:
-        """Take a valid update for which `awaits` is true."""
+        """Accept a valid late update for which `awaits` is true. ``arrived`` is the time of its arrival."""
 
     # -- evaluations and the end -----------------------------------------------------------------------------------------------------------
 
     def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
-        """Return the event for an evaluated global model. Setting ``state.early_success`` makes that model the final one."""
+        """Handle the evaluation of a global model, and return its event, which a feature may extend.
+
+        Set ``state.early_success`` to stop training and make that model the final one.
+        """
         return event
 
     def on_final(self, kind: TaskKind) -> None:
-        """Prepare a stage after the last round."""
+        """Prepare a stage after the last round. ``kind`` is its task: evaluate or finish."""
 
     def on_finished(self, worker: Worker, report: UpdateReport) -> None:
-        """Observe the answer to a ``finish`` task."""
+        """Observe a worker's report for its ``finish`` task."""
 
     def retained(self) -> Sequence[int]:
-        """Return the earlier global models that must stay on disk. One can be added only while it is the newest."""
+        """Return the versions that must not be pruned from disk. A version can be added only while it is the newest."""
         return ()
 
     # -- changes and restarts --------------------------------------------------------------------------------------------------------------
 
     def pin(self, changed: Spec) -> Spec:
-        """Return a changed spec with those fields reset that must not change while this feature is in use."""
+        """Return an edited spec, with the old values of the fields that this feature does not allow to change."""
         return changed
 
     def save(self) -> dict[str, Any]:
-        """Return entries for the checkpoint, as JSON."""
+        """Return this feature's entries for the checkpoint. The values must be serializable as JSON."""
         return {}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the entries of a checkpoint. An older checkpoint may lack them."""
+        """Restore this feature from the entries that `save` returned."""
 
     def can_reopen(self) -> bool:
-        """Return whether a round can open after a restart before workers have registered again."""
+        """Return whether a restarted coordinator may open the next round before any worker has registered again."""
         return True
 
 
@@ -136,7 +145,7 @@ def refuse(reason: str) -> Fault:
 
 
 def features_for(features: Sequence[Feature], state: SharedState, index: int | None) -> Sequence[Feature]:
-    """Return the features that apply to the worker in a slot: none if it only evaluates."""
+    """Return the features that apply to the worker with this index. None apply to a worker that only evaluates."""
     return () if state.is_evaluator(index) else features
 
 
@@ -149,7 +158,7 @@ def allowed_samples(features: Iterable[Feature], report: UpdateReport, registere
 
 
 def sample_bound(spec: Spec, worker: Worker, *, evaluation: bool = False) -> int:
-    """Return the training or validation samples that a worker has registered with, or the job's limit if it did not know them."""
+    """Return the most samples that a worker may report: the number it registered with, or the job's limit if it gave none."""
     if worker.eval_samples_unknown if evaluation else worker.samples_unknown:
         return spec.workers.sample_limit(worker.index) or MAX_SAMPLES
     return worker.eval_samples if evaluation else worker.samples

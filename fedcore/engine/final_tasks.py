@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import SumAnswer, UpdateReport
 
 RETURN_SECONDS = 60.0
-"""How long a lost worker has to return in order to finish: enough to restart its process or pod."""
+"""How long the FINISHING stage and a round's evaluation wait for a lost worker: enough to restart its process or pod."""
 
 
 class FinalTasks:
@@ -45,11 +45,11 @@ class FinalTasks:
         self._ordered: set[int] = set()
         self._deferred: dict[int, SumAnswer] = {}
         self.evaluations: dict[int, ClientMetrics] = {}
-        """By index: the metrics that workers have sent themselves."""
+        """Metrics that workers have reported in the clear, by index."""
         self.combined: dict[int, ClientMetrics] = {}
-        """By index: those of the round protocol's exchange, which say nothing about a single worker."""
+        """Metrics from the round protocol's exchange, by index. They are aggregates, and say nothing about a single worker."""
         self.unfinished: dict[int, str] = {}
-        """By index: why a worker could not finish."""
+        """Why a worker's ``finish`` task failed, by index."""
         self.stop_reason = ""
         """If set, a worker that has answered is told to stop for this reason, instead of waiting for the others."""
 
@@ -72,7 +72,7 @@ class FinalTasks:
 
     @property
     def _awaited(self) -> Iterable[int]:
-        """Workers that have not answered and were not removed, by scaling down or by suspending their site."""
+        """The workers that have not answered, except those removed by scaling down or by suspending their site."""
         workers = self._state.spec.workers
         suspended = {index for site in workers.sites if site.suspended for index in site.slots}
         is_out = {index for index in suspended if (worker := self._state.members.at(index)) is None or not worker.live}
@@ -80,12 +80,12 @@ class FinalTasks:
 
     @property
     def away(self) -> set[int]:
-        """Workers that have not answered, except those that are known not to do this kind of task."""
+        """The workers that still owe an answer, except those known not to support this kind of task."""
         registered = {index: self._state.members.at(index) for index in self._awaited}
         return {index for index, worker in registered.items() if worker is None or worker.preparing or self._kind in worker.kinds}
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the order of a worker that is waiting for one, and note it as sent."""
+        """Return the order for a worker that asks for a task, or None if it has nothing to do."""
         state = self._state
         if self.stop_reason and worker.index not in self.away:
             return TaskOrder(kind=TaskKind.STOP, reason=self.stop_reason)
@@ -106,12 +106,15 @@ class FinalTasks:
         )
 
     def is_for(self, round_number: int, base: str | None = None) -> bool:
-        """Return whether a final task is open for the global model with this number and, if given, this id."""
+        """Return whether a final stage is running for this version of the global model and, if ``base`` is given, for this checksum."""
         model = self._state.model
         return self._state.stage in FINAL_STAGES and model is not None and round_number == model.version and base in {None, model.base}
 
     def expects(self, worker: Worker) -> bool:
-        """Return whether a worker is carrying out the task of this stage. It may still be evaluating while others finish."""
+        """Return whether an answer from this worker belongs to the current stage.
+
+        During FINISHING, a worker that has not received that order yet may still be answering the evaluation.
+        """
         return worker.index in self._pending and (self._kind is TaskKind.EVALUATE or worker.index in self._ordered)
 
     def is_waiting_for(self, worker: Worker) -> bool:
@@ -119,7 +122,7 @@ class FinalTasks:
         return self._protocol.members is None and worker.index in self._unanswered and self._kind in worker.kinds
 
     def accept(self, worker: Worker, answer: CompletedAnswer | DeferredAnswer | DeclinedAnswer, report: UpdateReport) -> SubmitReply:
-        """Take the answer to a final task."""
+        """Accept a worker's answer to a final task, and return the reply."""
         is_open = self.is_for(self._state.current_round, report.base) and self._protocol.members is None
         if not (is_open and self.expects(worker)):
             return SubmitReply(result=str(Result.STALE), reason="this answer is not needed anymore")
@@ -147,7 +150,7 @@ class FinalTasks:
         if index in state.given_up:
             return -math.inf
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
-            return state.rejoin_until  # after a restart, that is unknown until a worker has registered
+            return state.rejoin_until  # after a restart, it takes a registration to learn whether the task has `finish`
         loading = worker.silent_at if worker is not None and worker.preparing else -math.inf
         has_stalled = self._sessions.left.get(index, "").startswith(STALLED)
         # A restart must not remove a worker's validation data from the final metrics.
@@ -156,11 +159,11 @@ class FinalTasks:
         return max(state.rejoin_until, loading, self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS)
 
     def return_deadlines(self) -> list[float]:
-        """Return until when each absent worker is waited for."""
+        """Return the times at which the stage stops waiting for each absent worker."""
         return [at for at in map(self._awaited_until, self._awaited) if math.isfinite(at)] if self._state.stage in FINAL_STAGES else []
 
     def advance(self, now: float, *, hurry: bool = False) -> bool:
-        """Return whether the stage is over, in which case its result is complete. With ``hurry``, wait for no one."""
+        """Return whether the stage is over and its results are complete. With ``hurry``, do not wait for any worker."""
         state = self._state
         if not (hurry or state.is_overdue(now) or all(now >= self._awaited_until(index) for index in self._awaited)):
             return False

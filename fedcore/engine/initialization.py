@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 
 class Initialization:
-    """Asks the live worker with the lowest index, and the next one if that worker is lost, declines or misses the deadline.
+    """Asks the live worker with the lowest index for the initial weights, and moves on if it is lost, declines or times out.
 
     Parameters
     ----------
     state : SharedState
     checkpoint : callable
-        Returns what to store with the global model of a given number.
+        Takes a version, and returns the engine state to store with it.
     """
 
     def __init__(self, state: SharedState, checkpoint: Callable[[int], dict[str, Any]]) -> None:
@@ -40,15 +40,19 @@ class Initialization:
         """Workers whose initial weights were rejected."""
 
     def begin(self, now: float, *, layout_only: bool, optional: bool = False) -> None:
-        """Enter the stage. If ``optional``, the job begins without an upload when no worker can make one."""
+        """Enter the INIT stage.
+
+        With ``layout_only``, the values come from a start file, and the worker supplies only the order and roles of the tensors. With
+        ``optional``, the job starts without an upload if no worker can provide one.
+        """
         self._layout_only, self._optional, self._chosen = layout_only, optional, None
         self._state.enter(Stage.INIT, now)
 
     def advance(self, now: float) -> None:
-        """Choose the worker."""
+        """Choose the worker to ask, or give up on an optional upload."""
         state = self._state
         capable = [worker.index for worker in state.members.live() if TaskKind.INIT in worker.kinds]
-        # A worker may decline only because it has no data, so all are asked before order and roles are given up.
+        # A worker may decline merely because it has no data, so ask all of them before starting without tensor order and roles.
         none_left = set(capable) <= self._declined and state.members.live_count >= state.required
         if self._optional and none_left and (self._declined - self._invalid or not capable):
             self.adopt("")
@@ -68,7 +72,7 @@ class Initialization:
         return self._state.stage is Stage.INIT and round_number == 0 and worker.index == self._chosen
 
     def order_for(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the order if this is the chosen worker."""
+        """Return the ``init`` order if this is the chosen worker, else None."""
         if worker.index != self._chosen or TaskKind.INIT not in worker.kinds:
             return None
         work = WorkOrder(epochs=0, deadline_seconds=self._state.remaining_seconds(now))
@@ -76,7 +80,7 @@ class Initialization:
         return TaskOrder(kind=TaskKind.INIT, work=work, seed=seed, layout_only=self._layout_only, max_bytes=max_bytes)
 
     def adopt(self, upload: str) -> None:
-        """Store version 0, see `AdoptInitial`."""
+        """Store an upload as version 0, see `AdoptInitial`. ``upload`` is "" if there is none."""
         self._state.enter(Stage.CLOSING)
         self._state.emit(msg.AdoptInitial(upload, self._checkpoint(0)))
 

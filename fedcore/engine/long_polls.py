@@ -1,4 +1,4 @@
-"""Long polls: calls that wait for their answer."""
+"""Long polls: calls that the engine holds open until it has news for the worker, or until they time out."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class PollKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A call that waits until ``until``. ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`."""
+    """A held call that times out at ``until``. ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`."""
 
     ticket: int
     until: float
@@ -26,13 +26,13 @@ class Parked:
 
 @dataclass(slots=True)
 class Polls:
-    """Waiting calls by session."""
+    """The held calls, by session and kind."""
 
     _parked: dict[tuple[str, PollKind], Parked] = field(default_factory=dict)
     _heap: list[tuple[float, int, str, PollKind]] = field(default_factory=list)
 
     def park(self, session: str, call: PollKind, parked: Parked) -> Parked | None:
-        """Add a call. Return an earlier one that it replaces, which has to be answered now."""
+        """Hold a call. If it replaces an earlier one, return that call, which the caller must answer now."""
         previous = self._parked.get((session, call))
         self._parked[session, call] = parked
         heapq.heappush(self._heap, (parked.until, parked.ticket, session, call))
@@ -51,13 +51,13 @@ class Polls:
         return [(session, parked) for (session, kind), parked in self._parked.items() if kind is call]
 
     def next_expiry(self) -> float | None:
-        """Return when the next call has to be answered."""
+        """Return when the next call times out; None if no call is held."""
         while self._heap and not self._current(self._heap[0]):
             heapq.heappop(self._heap)  # this call has been answered
         return self._heap[0][0] if self._heap else None
 
     def expired(self, now: float) -> list[tuple[str, PollKind, Parked]]:
-        """Remove the calls that have to be answered now, and return them."""
+        """Remove and return the calls that have timed out."""
         due = []
         while (at := self.next_expiry()) is not None and at <= now:
             _, _, session, call = heapq.heappop(self._heap)

@@ -1,7 +1,8 @@
 """The workers of a job: registrations, attempts, sessions and heartbeats.
 
-Each worker has an index below ``replicas``. A higher attempt replaces a lower one of the same index. The same attempt from another process
-is refused while the first one is live. A process may register again at any time. A lost worker keeps its session and may return.
+Each worker has an index below ``replicas``, and an attempt number that grows with each restart. A higher attempt replaces a lower one at
+the same index. A second process with the same attempt is refused while the first is live, but the same process may register again at any
+time. A lost worker keeps its session and may return.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class Worker:
 
     @property
     def silent_at(self) -> float:
-        """When it counts as lost if it stays silent."""
+        """The time at which the worker counts as lost unless it is heard from."""
         return self.last_heard + MISSED_HEARTBEATS * self.interval
 
 
@@ -82,15 +83,15 @@ class Members:
     attempts: dict[int, int] = field(default_factory=dict)
     """Highest attempt of each index. It is saved, so that earlier attempts are still refused after a restart of the coordinator."""
     names: dict[int, str] = field(default_factory=dict)
-    """Last name of each index. A worker without an index gets the same one again, based on its name."""
+    """The most recent name at each index. A worker that registers without an index gets its old one back by name."""
     displaced: dict[int, dict[str, int]] = field(default_factory=dict)
-    """By index: names of earlier workers that were replaced, with their highest attempt. They are still refused."""
+    """For each index, the names of replaced workers with their highest attempt. These attempts stay refused."""
     evaluators: int = 0
-    """How many of the highest indexes belong to workers that only evaluate."""
+    """Number of workers that only evaluate. They have the highest indexes."""
     live_count: int = 0
     """Number of live workers that train."""
     _fingerprints: dict[int, str] = field(default_factory=dict)
-    """Last fingerprint of each index, also of workers that were refused."""
+    """The most recent fingerprint of the unshared weights at each index, including those of refused workers."""
     _by_index: dict[int, Worker] = field(default_factory=dict)
     _by_session: dict[str, Worker] = field(default_factory=dict)
     _replaced: set[str] = field(default_factory=set)
@@ -154,7 +155,7 @@ class Members:
         return beyond
 
     def register(self, hello: Hello, session: str, now: float) -> Registration | Fault:
-        """Decide on a registration."""
+        """Register a worker under a new session, or return the fault that refuses it."""
         if hello.protocol != PROTOCOL:
             return Fault(FaultCode.BAD_REQUEST, f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}")')
         index = self.find_index(hello)
@@ -202,12 +203,12 @@ class Members:
         return Registration(worker, kind, known.session if known is not None else "")
 
     def find_index(self, hello: Hello) -> int | Fault:
-        """Return the index that a worker would get."""
+        """Return the index that a worker would get, or a fault if none is available."""
         if hello.index is not None:
             if hello.index < self.replicas:
                 return hello.index
             return Fault(FaultCode.BUSY, f"index {hello.index} is too high for {self.replicas} declared workers; scale up, or wait")
-        slots = range(self.replicas - self.evaluators)  # a worker has to ask for the slot of an evaluator
+        slots = range(self.replicas - self.evaluators)  # an evaluator's index must be requested explicitly
         for index, name in self.names.items():
             if name == hello.name and index in slots:
                 return index
@@ -217,7 +218,7 @@ class Members:
         return Fault(FaultCode.BUSY, f"all {self.replicas} declared workers are registered") if free is None else free
 
     def _outvoted(self, index: int, fingerprint: str) -> Fault | None:
-        """Refuse a worker unless a majority shares its fingerprint, so that one wrong fingerprint cannot lock out the others."""
+        """Refuse a worker unless its fingerprint is the most common one. Voting keeps one wrong worker from locking out the rest."""
         self._fingerprints[index] = fingerprint
         votes = Counter(self._fingerprints.values())
         own = votes.pop(fingerprint)

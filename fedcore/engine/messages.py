@@ -3,8 +3,8 @@
 An input is a worker's call, the result of an effect, a change by the supervisor, or a tick of the clock. The coordinator carries out the
 effects in order.
 
-``ticket`` is the number of a call that waits for its answer. The engine answers it with exactly one `Answer`, immediately or later.
-``session`` is the secret of a registered worker; the answer to an unknown one is a `Fault`.
+A ``ticket`` identifies a call that is waiting for its reply. The engine answers each ticket with exactly one `Answer`, immediately or
+later. A ``session`` is the secret token of a registered worker; a call with an unknown session gets a `Fault`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RegisterWorker:
-    """A worker registers. ``session`` is the secret that it gets."""
+    """A worker registers. ``session`` is the token that it receives if it is admitted."""
 
     ticket: int
     hello: Hello
@@ -40,12 +40,15 @@ class RequestTask:
     ticket: int
     wait_seconds: float
     with_answer: bool = False
-    """Whether it came with the answer to the last task, which the worker repeats if the response is lost."""
+    """Whether the request is attached to the report of the previous task. If the response is lost, the worker resends that report."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A busy worker is alive, and has done this fraction of its task. Answered after ``wait_seconds``, or when ``round`` is over."""
+    """A busy worker reports that it has completed the fraction ``done`` of its task.
+
+    The reply is held for ``wait_seconds``, or until the task for ``round`` is no longer needed.
+    """
 
     session: str
     ticket: int
@@ -56,14 +59,14 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class SignOfLife:
-    """A worker is alive: it sends or receives weights, for example."""
+    """A worker shows that it is alive, for example by transferring weights. There is no reply."""
 
     session: str
 
 
 @dataclass(frozen=True, slots=True)
 class OfferUpload:
-    """A worker wants to upload an update. The answer is needed before its body is read."""
+    """A worker starts an upload. The server asks whether the update is still needed before it reads the body."""
 
     session: str
     ticket: int
@@ -111,7 +114,7 @@ class LeaveJob:
 
 @dataclass(frozen=True, slots=True)
 class ReportSite:
-    """A site says why it does not take part; ``reason`` is empty if it does."""
+    """A site reports why it is not taking part; ``reason`` is empty once it does."""
 
     site: str
     reason: str
@@ -130,7 +133,7 @@ class VersionWritten:
     sha256: str = ""
     """SHA-256 of the file, if the round protocol needs it."""
     saved: Mapping[str, Any] = field(default_factory=dict)
-    """The state that was stored with it."""
+    """The engine state that was stored with the model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,12 +163,12 @@ class GiveUpWorker:
     index: int
     message: str
     reason: EndReason = EndReason.QUORUM_UNREACHABLE
-    """Reason of the job's end if too few workers are left."""
+    """The job's end reason if too few workers are left."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReviveWorker:
-    """The supervisor starts such a worker again, because its budget was raised."""
+    """The supervisor restarts a worker that it had given up, because the restart budget was raised."""
 
     index: int
 
@@ -230,7 +233,7 @@ Reply: TypeAlias = "Welcome | TaskOrder | HeartbeatReply | SubmitReply | UploadA
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Handle a call."""
+    """Send the reply to the call with this ticket."""
 
     ticket: int
     reply: Reply
@@ -245,12 +248,12 @@ class Merge:
     samples: int
     index: int
     late: bool = False
-    """Whether it is for the round that has closed last, and counts in the next."""
+    """Whether the update missed the round that closed last, and counts in the next one instead."""
 
 
 @dataclass(frozen=True, slots=True)
 class HoldSum:
-    """Store the sum of the open round, with what the protocol needs to continue after a restart. `SumHeld` or `VersionFailed` follows."""
+    """Store the open round's masked sum, with the state needed to unmask it after a restart. `SumHeld` or `VersionFailed` follows."""
 
     state: Mapping[str, Any]
 
@@ -260,7 +263,7 @@ class ResumeSum:
     """Continue the open round with the sum that `HoldSum` stored before a restart."""
 
     updates: list[tuple[int, str, int]]
-    """Index, name and samples of each worker in it."""
+    """Index, name and number of samples of each worker in the sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +293,7 @@ class AdoptInitial:
 class WriteVersion:
     """Aggregate the updates and save the new global model with the job's state. `VersionWritten` or `VersionFailed` follows.
 
-    ``checkpoint["closed"]`` has the events that are recorded afterwards, so that none is lost if the coordinator crashes in between.
+    ``checkpoint["closed"]`` holds the events to record once the model is on disk, so that a crash in between cannot lose them.
     """
 
     version: int

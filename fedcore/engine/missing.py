@@ -1,4 +1,4 @@
-"""Who a job is waiting for, and why. The progress, ``why`` and the message of a job that has waited too long all show this."""
+"""Find the workers that a job is waiting for, and why. This feeds the progress, the ``why`` command and timeout messages."""
 
 from __future__ import annotations
 

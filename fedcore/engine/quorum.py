@@ -16,7 +16,8 @@ GRACE_FLOOR_SECONDS = 1.0
 def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     """Return how long a round waits for the other updates after it has reached its quorum.
 
-    The default is a quarter of the time that the quorum took, and at least a second, so that workers of equal speed arrive in time.
+    The default is a quarter of the time that it took to reach the quorum, and at least a second, so that workers of similar speed still
+    make it into the round.
     """
     if quorum.grace_seconds is not None:
         return float(quorum.grace_seconds)
@@ -27,9 +28,9 @@ def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
 class QuorumMet:
     """Whether the job has a quorum, and if not, since when.
 
-    There are two ways to lose it: too few live workers, or a round deadline that passes without enough updates. When enough workers are
-    live again, both are over. Otherwise only a closed round ends the second one: workers that are live but never answer must not keep a
-    job running forever.
+    The quorum is lost if too few workers are live (``short``), or if a round's deadline passes without enough updates (``missed``).
+    Recovering from a shortage clears both flags. Otherwise only a closed round clears ``missed``, so that workers that are live but never
+    answer cannot keep a job running forever.
     """
 
     short: bool = False
@@ -47,7 +48,7 @@ class QuorumMet:
         return not (self.short or self.missed)
 
     def with_strength(self, *, short: bool, now: float) -> QuorumMet:
-        """Return the state for the current number of live workers."""
+        """Return the new state, given whether too few workers are live now."""
         if short == self.short:
             return self
         return _clocked(replace(self, short=short, missed=self.missed and short), now)

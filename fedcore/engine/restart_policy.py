@@ -10,10 +10,10 @@ from enum import StrEnum
 
 MAX_BACKOFF_SECONDS = 300.0
 STABLE_SECONDS = 600.0
-"""An attempt that runs for this long was stable: the backoff is reset."""
+"""An attempt that runs for this long counts as stable, and resets the backoff."""
 FREE_DISRUPTIONS = 3
-"""Number of consecutive disruptions that are restarted without backoff. A pod may be evicted through its own fault, for example because it
-fills the disk, and must not be restarted endlessly without a pause.
+"""Number of consecutive disruptions after which a process restarts without backoff. The limit exists because a pod can cause its own
+eviction, for example by filling the disk.
 """
 
 
@@ -32,7 +32,7 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Restarts of one worker or of the coordinator."""
+    """The restart history of one worker, or of the coordinator."""
 
     attempt: int = 1
     """The current attempt, which is running or will start at ``not_before``. It never decreases."""
@@ -57,18 +57,18 @@ class GaveUp:
 
 @dataclass(frozen=True, slots=True)
 class RestartPolicy:
-    """The job's settings."""
+    """The job's restart settings."""
 
     max_restarts: int
-    """Restarts after failures; 0 for none."""
+    """The restart budget: how many restarts after failures are allowed."""
     backoff_seconds: float
-    """Wait before the first restart. It doubles with each further one, up to ``max_backoff_seconds``."""
+    """Delay before the first restart. It doubles with each further one, up to ``max_backoff_seconds``."""
     max_backoff_seconds: float = MAX_BACKOFF_SECONDS
     stable_seconds: float = STABLE_SECONDS
 
     def backoff(self, streak: int) -> float:
         """Return the delay in seconds after this many consecutive exits."""
-        doublings = min(streak - 1, 16)  # far above the longest backoff, and no overflow
+        doublings = min(streak - 1, 16)  # the cap is far beyond the longest backoff, and prevents overflow
         return min(self.backoff_seconds * 2.0**doublings, self.max_backoff_seconds)
 
 

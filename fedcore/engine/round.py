@@ -22,11 +22,11 @@ class Answered(StrEnum):
 
 @dataclass(slots=True)
 class Participant:
-    """A worker's part in a round. The task stays the same if it is sent again."""
+    """The state of one worker in a round. If its order is sent again, it has the same number of epochs."""
 
     epochs: float
     waited_for: bool
-    """Whether it took part from the start. After the quorum, the round does not wait for workers that joined later."""
+    """Whether the round waits for this worker after reaching its quorum. False for one that joined late or restarted."""
     sent_at: float | None = None
     """When the task was last sent; None before that, and after a restart of the coordinator."""
     done: float = 0.0
@@ -36,7 +36,7 @@ class Participant:
     rejections: int = 0
 
     def ask_again(self) -> None:
-        """Allow another answer, because the round needs more updates."""
+        """Let a worker that declined or was rejected answer again, because the round needs more updates."""
         if self.answered is not Answered.ACCEPTED:
             self.answered, self.rejections = None, 0
 
@@ -66,11 +66,11 @@ class Round:
     deadlines_missed: int = 0
     evaluate_base: bool = False
     evaluations: dict[int, ClientMetrics] = field(default_factory=dict)
-    """Metrics of the round's base, by index of the worker."""
+    """Validation metrics of the round's base, by index of the worker."""
     tests: dict[int, ClientMetrics] = field(default_factory=dict)
-    """Likewise, from the workers that only evaluate."""
+    """Test metrics of the round's base, by index of the evaluator."""
     pending_tests: set[int] = field(default_factory=set)
-    """Those of them that have yet to answer."""
+    """Indexes of the evaluators that have yet to answer."""
 
     @property
     def accepted(self) -> int:
@@ -109,7 +109,7 @@ class Round:
         self.first_accepted_at = self.quorum_at = self.grace_at = None
 
     def outcome(self, required: int, live: set[int], now: float) -> Outcome | None:
-        """Return how the round closes now, or None if it stays open."""
+        """Return the outcome if the round can close now, or None if it stays open. ``live`` has the indexes of the live workers."""
         if self.accepted < required:
             return None
         missing = [self.participants[i] for i in live if i in self.participants and self.participants[i].answered is None]

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Aggregate(NamedTuple):
-    """The result of a protocol: the round can close."""
+    """Returned by a protocol when the round can close."""
 
     outcome: Outcome
     opening: Any = None
@@ -33,14 +33,15 @@ class Aggregate(NamedTuple):
 class RoundProtocol(Feature, ABC):
     """Decides how accepted answers become an aggregate. A job or a relay owns exactly one.
 
-    A protocol may need an *exchange*: further orders and answers after the workers have trained or evaluated. One that does not
-    implements only the abstract methods.
+    A protocol may need an *exchange*: further orders and answers after the workers have trained or evaluated, such as the key sharing and
+    unmasking of secure aggregation. The workers in an exchange are its *members*. A protocol without an exchange implements only the
+    abstract methods.
     """
 
     requirement = "the round protocol needs them"
-    """Why a job fails if `count_usable` is too low although enough workers remain."""
+    """The explanation in a job's end message if enough workers remain, but too few of them pass `count_usable`."""
     evaluates_once = False
-    """Whether a global model that has been evaluated must not be evaluated again as the final one."""
+    """If True, skip the final evaluation of a model that has already been evaluated."""
 
     @abstractmethod
     def verify(self, worker: Worker, report: UpdateReport) -> str:
@@ -48,11 +49,11 @@ class RoundProtocol(Feature, ABC):
 
     @abstractmethod
     def accept(self, worker: Worker, event: msg.SubmitUpdate, weight: int, arrived: float) -> None:
-        """Take a valid answer for the open round."""
+        """Accept a valid answer for the open round, with its aggregation weight and time of arrival."""
 
     @abstractmethod
     def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate | None:
-        """Return the aggregate of a round that has enough answers, or start an exchange by entering ``Stage.SUMMING``."""
+        """Return the aggregate of a round that has enough answers, or enter ``Stage.SUMMING`` to start an exchange and return None."""
 
     def redact_hello(self, hello: Hello) -> Hello:
         """Return an admitted registration without the fields that the job must not publish."""
@@ -63,15 +64,18 @@ class RoundProtocol(Feature, ABC):
         return report
 
     def sample(self, current: Round, now: float) -> list[Worker]:
-        """Return the live workers that the round has to add."""
+        """Return the live workers to add to the round's participants."""
         return sample_workers(self.state, current, now)
 
     def count_usable(self, indexes: Collection[int]) -> int:
-        """Return how many of these workers count towards the quorum if exactly these answer."""
+        """Return how many updates would count towards the quorum if exactly these workers answered."""
         return len(indexes)
 
     def judge(self, worker: Worker, report: UpdateReport | None, *, upload: bool) -> Result | None:
-        """Return the verdict on an answer for the open round, or None for the default. ``report`` is None before an upload."""
+        """Return whether an answer is accepted, stale or a duplicate, or None to let the engine decide.
+
+        ``report`` is None if the worker is only starting its upload.
+        """
         return None
 
     # -- the exchange ----------------------------------------------------------------------------------------------------------------------
@@ -90,10 +94,10 @@ class RoundProtocol(Feature, ABC):
         return {}
 
     def accept_step(self, index: int, answer: SumAnswer) -> None:
-        """Take the answer of a member to such an order."""
+        """Accept a member's answer to an order from `order_for`."""
 
     def reject_upload(self, index: int) -> bool:
-        """Stop waiting for the upload of a member, and return whether it was awaited."""
+        """Handle a member's invalid upload: stop waiting for it, and return whether the exchange was waiting for it."""
         return False
 
     def has_updates(self) -> bool:
@@ -105,20 +109,20 @@ class RoundProtocol(Feature, ABC):
         return None
 
     def on_stored(self) -> None:
-        """Handle `SumHeld`."""
+        """Continue the exchange now that its sum is on disk (`SumHeld`)."""
 
     def resume(self, now: float) -> bool:
         """Continue an exchange that a restart has interrupted, and return whether there was one."""
         return False
 
     def reset(self) -> None:
-        """Drop the exchange."""
+        """Discard the current exchange, if any."""
 
     def combine_evaluations(self, deferred: Mapping[int, SumAnswer]) -> None:
         """Start an exchange for the deferred evaluations of the final model, if that is possible."""
 
     def evaluations(self) -> dict[int, ClientMetrics]:
-        """Return the result of that exchange, by index."""
+        """Return the metrics from the exchange that `combine_evaluations` started, by index."""
         return {}
 
 

@@ -9,14 +9,14 @@ if TYPE_CHECKING:
 
 
 class RoundTripTimer:
-    """When each worker received its last two training tasks, and whether it has answered them."""
+    """Tracks when each worker was sent its last two training tasks, and whether it has answered them."""
 
     def __init__(self) -> None:
         self._sent_at: dict[int, dict[int, float]] = {}
-        """By index, then by round."""
+        """Send times, by worker index and then by round."""
         self._last_answered: dict[int, int] = {}
         self._superseded: dict[str, int] = {}
-        """By session: the round of a task that the worker was told to abandon, until it asks for the next one."""
+        """The round of the task that each session was told to abandon. An entry lasts until the worker asks for its next task."""
 
     def start(self, worker: Worker, round_number: int, now: float) -> None:
         """Record that a task was sent."""

@@ -26,7 +26,7 @@ def sampling_order(state: SharedState, round_number: int) -> Iterable[int]:
 
 
 def sample_workers(state: SharedState, current: Round, now: float) -> list[Worker]:
-    """Return the live workers that the round has to add to reach its sample size."""
+    """Return the live workers to add to the round so that it reaches its sample size."""
     missing = state.sample_size - sum(is_contributing(state, current, index) for index in current.participants)
     if missing <= 0:
         return []
@@ -37,7 +37,7 @@ def sample_workers(state: SharedState, current: Round, now: float) -> list[Worke
 
 
 def available(state: SharedState, current: Round, indexes: Iterable[int]) -> Iterator[Worker]:
-    """Yield those of these workers that can train and are not participants yet."""
+    """Yield the workers at these indexes that are live, can train, and are not participants yet."""
     known = (state.members.at(index) for index in indexes if index not in current.participants)
     return (worker for worker in known if worker is not None and worker.live and TaskKind.TRAIN in worker.kinds)
 

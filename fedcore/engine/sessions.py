@@ -1,4 +1,4 @@
-"""Workers join, leave and fall silent. `fedcore.engine.membership` has the rules; this module applies them and records the events."""
+"""Handle workers that join, leave or fall silent, and record the events. The rules are in `fedcore.engine.membership`."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 RETIRED = "Retired"
 """Reason in the stop order of a worker that was removed by scaling down."""
 SITE_REMOVED = "its site is suspended, or was removed from the job"
-"""Reason of the event when a worker's site has lost its slot."""
+"""Reason in `WorkerLeft` if the worker's site has lost its slot."""
 STALLED = "stalled"
-"""Start of the reason of the event when a worker's process was replaced because its task made no progress."""
+"""Prefix of the reason in `WorkerLeft` if the worker was restarted because its task made no progress."""
 SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 
 
@@ -43,16 +43,16 @@ class Sessions:
         self._timeouts: list[tuple[float, str]] = []
         self.polls = Polls()
         self.lost_at: dict[int, float] = {}
-        """By index: when the worker last left or was lost. A restart of the coordinator loses all of them."""
+        """When each worker last left or was lost, by index. A restart of the coordinator counts as losing all workers."""
         self.left: dict[int, str] = {}
-        """By index: why the worker has left, until it takes part again."""
+        """Why each worker left, by index. An entry is removed when the worker returns."""
         self.site_reports: dict[str, str] = {}
-        """By name: why a site says that it does not take part."""
+        """The reason that each site gives for not taking part, by name."""
         self.can_finish = False
-        """Whether the task has ``finish``, which is known once such a worker has registered."""
+        """Whether the task implements ``finish``. False until a worker with that method has registered."""
 
     def register(self, event: msg.RegisterWorker, now: float) -> Welcome | msg.Fault:
-        """Return the reply to a registration."""
+        """Admit or refuse a worker, and return the reply."""
         state = self._state
         if state.end is not None:
             return msg.Fault(FaultCode.FINISHED, str(state.end.reason))
@@ -66,7 +66,7 @@ class Sessions:
         worker = decided.worker
         if decided.displaced:
             self._release(decided.displaced)
-        # An earlier worker that is now outvoted is removed. It registers again, and is refused.
+        # Remove earlier workers whose fingerprint is now outvoted. They will register again, and be refused.
         for other in [w for w in state.members.registered() if worker.fingerprint and w.fingerprint not in {"", worker.fingerprint}]:
             self.remove(other, "its fingerprint differs from that of most workers", now)
         if hello.stalled:
@@ -140,7 +140,7 @@ class Sessions:
                 self.remove(guest, SITE_REMOVED, now)
 
     def next_timeout(self) -> float | None:
-        """Return when the next worker is lost if it stays silent."""
+        """Return the earliest time at which a silent worker counts as lost; None if no worker is live."""
         while self._timeouts:
             at, session = self._timeouts[0]
             worker = self._state.members.find(session)

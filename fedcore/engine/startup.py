@@ -33,8 +33,8 @@ class Startup:
     def begins_at(self) -> float | None:
         """When to begin without the workers that are still starting; None without a quorum.
 
-        That is after twice the time that the quorum took. If rounds sample workers, a quorum says little about the others, and a
-        reproducible sample needs all of them, so the wait is longest.
+        After the quorum has registered, wait as long again as that took, within fixed bounds. If rounds sample their workers, always wait
+        the maximum: a reproducible sample needs all workers, and a small quorum says little about how long the rest will take.
         """
         if self._quorum_since is None:
             return None
@@ -43,7 +43,7 @@ class Startup:
         return min(self._quorum_since + wait, math.inf if self.deadline is None else self.deadline)
 
     def check_deadline(self, now: float) -> EndRequest | None:
-        """Return the failure of a job that could not start in time."""
+        """Return an end request if the job could not start in time, else None."""
         state, live = self._state, self._state.members.live_count
         could_begin = self._quorum_since is not None and live >= state.required
         if could_begin or self.deadline is None or now < self.deadline:

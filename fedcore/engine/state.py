@@ -61,7 +61,7 @@ FINAL_STAGES = frozenset({Stage.EVALUATING, Stage.FINISHING})
 
 
 class EndRequest(NamedTuple):
-    """Why a job ends."""
+    """A request to end the job, successfully or not, with the reason and a message for the user."""
 
     reason: EndReason
     message: str
@@ -76,15 +76,15 @@ class GlobalModel:
     size_bytes: int
     sha256: str = ""
     delta: Compression | None = None
-    """Set if workers may download the delta from the previous global model instead."""
+    """If set, workers may download the difference from the previous global model instead, in this encoding."""
 
     def to_wire(self) -> Base:
-        """Return the model as an order describes it."""
+        """Return the description of this model that is sent in an order."""
         return Base(id=self.base, version=self.version, href=weights_path(self.version), bytes=self.size_bytes, step=self.delta)
 
 
 class SharedState:
-    """What the parts of the engine and its features read and change, and the effects that they produce.
+    """The mutable state that all parts of the engine and its features share, and the effects that they have produced.
 
     All times are monotonic seconds.
     """
@@ -98,7 +98,7 @@ class SharedState:
         self.closed: Round | None = None
         """The last round that this process closed."""
         self.counted: dict[int, int] = {}
-        """By index: the last round whose update is in the global model, see `TaskOrder.counted`."""
+        """For each worker index, the last round that included the worker's update. See `TaskOrder.counted`."""
         self.metrics: dict[str, float] = {}
         self.metrics_version: int | None = None
         self.has_noisy_metrics = False
@@ -106,11 +106,11 @@ class SharedState:
         self.needs_initial_weights = True
         """Whether the job has to wait for a worker that can create the initial weights."""
         self.is_model = True
-        """Whether the workers can evaluate the current global model."""
+        """Whether the current version is a model that workers can evaluate. A strategy may publish other data, such as statistics."""
         self.server_metrics: Mapping[str, float] = {}
-        """Metrics of the current global model that do not come from workers."""
+        """Metrics of the current global model that were computed at the coordinator, by a strategy."""
         self.needed: Sequence[int] | None = None
-        """If set, the next round asks exactly these workers, in place of a sample, and needs all of them."""
+        """If set, the indexes of the workers that the next round needs, all of them. This overrides sampling and the quorum."""
         self.evaluation: VersionEvaluated | None = None
         """The latest evaluation, unless it is older than the checkpoint from which this process has resumed."""
         self.recent: list[dict[str, Any]] = []
@@ -125,11 +125,11 @@ class SharedState:
         self.armed_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
         self.time_limit: int | None = None
-        """Time limit of a stage in seconds, if it is not ``quorum.roundTimeoutSeconds``."""
+        """If set, the stage's time limit in seconds, which overrides ``quorum.roundTimeoutSeconds``."""
         self.early_success: EndRequest | None = None
-        """Set if training has stopped before the last round, but the job succeeds."""
+        """Set if training has stopped early and successfully, for example because the target was reached."""
         self.undelivered: tuple[str, ...] = ()
-        """Sites that were away when the final model was handed out."""
+        """Names of the sites that were offline when the final model was delivered."""
         self.pending_end: EndRequest | None = None
         self.end: msg.JobEnd | None = None
         self.changed = False
@@ -168,11 +168,11 @@ class SharedState:
 
     @property
     def gone(self) -> list[msg.GiveUpWorker]:
-        """Declared workers that train and will not return, in the order in which they were given up."""
+        """The training workers that have failed permanently, in the order in which they were given up."""
         return [worker for index, worker in self.given_up.items() if index < self.spec.workers.trainers]
 
     def is_evaluator(self, index: int | None) -> bool:
-        """Return whether the worker in a slot only evaluates."""
+        """Return whether the worker with this index only evaluates."""
         return index is not None and self.spec.workers.trainers <= index < self.spec.workers.replicas
 
     # -- stages and their deadlines --------------------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ class SharedState:
         self.stage, self.armed_at, self.changed = stage, armed_at, True
 
     def stop(self, reason: EndReason, message: str) -> None:
-        """End the job. If a global model is being written, the end waits for it, so that the closed round is not lost."""
+        """Request the end of the job. If a global model is being written, the job ends after that, so that the round is not lost."""
         if self.stage is not Stage.ENDED:
             self.pending_end, self.changed = EndRequest(reason, message), True
 
@@ -193,7 +193,7 @@ class SharedState:
 
     @property
     def deadline(self) -> float | None:
-        """When the current stage is out of time; None if it has no limit."""
+        """Deadline of the current stage; None if it has no time limit."""
         return None if self.armed_at is None else self.armed_at + self.timeout_seconds
 
     def is_overdue(self, now: float) -> bool:
@@ -217,7 +217,7 @@ class SharedState:
         self.rejoin_until = now + MISSED_HEARTBEATS * heartbeat_seconds(self.spec.workers.replicas)
 
     def update_quorum(self, now: float) -> None:
-        """Compare the number of live workers with the required number."""
+        """Update the quorum from the number of live workers. After a restart, workers first get time to register again."""
         if self.stage is Stage.STARTING or self.stage in FINAL_STAGES:
             return
         short = self.members.live_count < self.required
@@ -239,7 +239,7 @@ class SharedState:
         self.effects.append(effect)
 
     def answer(self, ticket: int, reply: msg.Reply) -> None:
-        """Handle a call."""
+        """Reply to the call with this ticket."""
         self.emit(msg.Answer(ticket, reply))
 
     def record(self, event: Event) -> None:
@@ -260,7 +260,7 @@ class SharedState:
         detail: str = "",
         counts_in: int | None = None,
     ) -> UpdateReceived | None:
-        """Record a submitted update and return the event. The initial weights are not recorded."""
+        """Record an ``update_received`` event and return it. For the initial weights, record nothing and return None."""
         if round_number == 0:
             return None
         trip = self.trips.complete(worker, round_number, arrived) if result in {Result.ACCEPTED, Result.STALE} else None

@@ -33,10 +33,10 @@ _RECENT_ROUNDS = 5
 
 
 class RoundPlan(NamedTuple):
-    """What a job or a relay specifies about a round."""
+    """The seed and workload of a round. A job takes them from its spec, and a relay from the order that it forwards."""
 
     seed: int
-    """The seeds of the workers' tasks are derived from it."""
+    """The seed from which the seeds of the workers' tasks are derived."""
     workload: Workload
 
 
@@ -50,7 +50,7 @@ class TrainingRounds:
     features : sequence of Feature
     evaluators : Evaluators
     checkpoint : callable
-        Returns what to store with the global model of a given number.
+        Takes a version, and returns the engine state to store with it.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class TrainingRounds:
     # -- opening, and the orders of the participants ---------------------------------------------------------------------------------------
 
     def open(self, now: float, *, evaluate: bool, plan: RoundPlan | None = None) -> None:
-        """Open the round after the current global model, which participants ``evaluate`` first. The plan defaults to that of the spec."""
+        """Open the next round. With ``evaluate``, participants evaluate its base before they train. ``plan`` overrides the spec's."""
         state, model = self._state, self._state.model
         assert model is not None
         self._plan = plan or self._plan
@@ -114,12 +114,15 @@ class TrainingRounds:
         return participant
 
     def _participant(self, worker: Worker, now: float) -> Participant:
-        """Return a worker's part in the round, and let it join if necessary. After a restart, the round waits for such workers."""
+        """Return a worker's `Participant`, adding the worker to the round if necessary.
+
+        The round does not wait for a worker that joins late, except right after a restart, when all workers do.
+        """
         participants = self._round.participants
         return participants.get(worker.index) or self._join(worker, self._cohort(participants), waited_for=now < self._state.rejoin_until)
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the training order of a worker that is waiting for one, and record it as sent."""
+        """Return the training order for a worker that asks for a task, and record it as sent. Return None if it has nothing to do."""
         state, current = self._state, self._round
         if TaskKind.TRAIN not in worker.kinds or (state.samples_workers and worker.index not in current.participants):
             return None
@@ -160,7 +163,10 @@ class TrainingRounds:
     # -- updates ---------------------------------------------------------------------------------------------------------------------------
 
     def judge(self, worker: Worker, round_number: int, base: str, report: UpdateReport | None, *, upload: bool) -> Result:
-        """Return the verdict on an answer for this round and base, regardless of its content. ``report`` is None before an upload."""
+        """Return whether an answer for this round and base is accepted, stale or a duplicate. Its content is checked separately.
+
+        ``report`` is None if the worker is only starting its upload.
+        """
         state, closed, current = self._state, self._state.closed, self._state.round
         if closed is not None and (round_number, base) == (closed.number, closed.base):
             if worker.index in closed.counted:
@@ -187,7 +193,7 @@ class TrainingRounds:
         return f"round {state.current_round} is {'open' if state.round_open else 'closed'}, from base {base[:12]}"
 
     def accept(self, worker: Worker, event: msg.SubmitUpdate, now: float) -> None:
-        """Take a valid update that `judge` has accepted."""
+        """Add a valid update to its round. `judge` must have accepted it."""
         report, weight = event.report, event.report.samples
         arrived = now if event.received_at is None else event.received_at
         taker = next((feature for feature in self._features if feature.awaits(worker, event.round)), None)
@@ -250,7 +256,7 @@ class TrainingRounds:
         self._state.enter(Stage.BETWEEN)
 
     def _collect(self, current: Round, now: float) -> Outcome | None:
-        """Return how the round closes, or None while it needs more updates."""
+        """Return the round's outcome, or None while it needs more updates."""
         state = self._state
         if state.samples_workers and current.quorum_at is None:
             for worker in self._protocol.sample(current, now):
@@ -289,7 +295,8 @@ class TrainingRounds:
         if (ending := next(filter(None, (feature.check_close(current) for feature in self._features)), None)) is not None:
             state.stop(*ending)
             return
-        for index in range(state.spec.workers.replicas):  # a worker that took no part must not assume that its update counted
+        # Without an entry, a worker that took no part would assume that its update had counted.
+        for index in range(state.spec.workers.replicas):
             state.counted.setdefault(index, current.number - 1)
         state.counted |= dict.fromkeys(current.counted, current.number)
         state.enter(Stage.CLOSING)

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None) -> Welcome:
-    """Return the reply to a registration, or without a worker only the terms of the job. `Feature.on_register` may add to it."""
+    """Return the reply to a registration. Without ``worker``, return only the terms of the job, which all workers share.
+
+    `Feature.on_register` may extend the reply.
+    """
     welcome = Welcome(
         session="" if worker is None else worker.session,
         run_id=run_id,
@@ -32,7 +35,7 @@ def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None) -> Welco
     training = {
         "clip_norm": spec.aggregation.clip_norm,
         "compression": spec.compression,
-        # The others may change while the job runs, and only the coordinator applies them.
+        # Omit the other transforms: only the coordinator applies them, and they may change while the job runs.
         "transforms": {path: value for path, value in spec.transforms.items() if path.partition(".")[0] in DEFINING_PARTS},
         "encoding": spec.encoding,
         "masking": spec.masking,

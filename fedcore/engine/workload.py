@@ -40,18 +40,18 @@ class Pace:
 
 @dataclass(frozen=True, slots=True)
 class Cohort:
-    """Values of all participants for the policy ``deadline``."""
+    """Statistics over a round's participants, for the ``deadline`` policy."""
 
     target_seconds: float | None
-    """Round trip that all workers should have; None before the first measurement."""
+    """The round-trip time that every worker should aim for; None before the first measurement."""
     epoch_seconds: float = 0.0
-    """Median, used for new workers."""
+    """Median training time per epoch. It stands in for workers that have not been measured yet."""
     transfer_seconds: float = 0.0
-    """Median, used for new workers."""
+    """Median of the rest of a round trip, used in the same way."""
 
 
 def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
-    """Return the values of all participants."""
+    """Return the statistics of a round's participants, given their paces."""
     known = [(p.epoch_seconds, p.transfer_seconds or 0.0) for p in paces if p.epoch_seconds is not None]
     if not known:
         return Cohort(None)
@@ -119,7 +119,7 @@ def measured(pace: Pace, *, trip_seconds: float, train_seconds: float, epochs: f
 
 
 def _with_averages(pace: Pace, **seconds: float) -> Pace:
-    """Return the pace with new averages, or unchanged if one is not finite: JSON has no such number."""
+    """Return the pace with new averages. If one is not finite, keep the old pace, because JSON cannot store such a number."""
     return replace(pace, **seconds) if all(math.isfinite(value) for value in seconds.values()) else pace
 
 

@@ -1,4 +1,4 @@
-"""Tell workers when they must have a client state, so that one which is lost or out of date cannot go unnoticed."""
+"""Tell a worker when it should have a saved client state, so that it notices if the state is lost or out of date."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ClientStates(Feature):
-    """Knows since which round each worker has stored a state with its updates."""
+    """Tracks the first round in which each worker saved a client state."""
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
@@ -24,7 +24,7 @@ class ClientStates(Feature):
         self._reported: set[tuple[int, int]] = set()
 
     def on_report(self, worker: Worker, round_number: int, report: UpdateReport) -> None:
-        """Note the first update with a state, and record each loss once."""
+        """Note a worker's first update with a client state. If it reports a lost state, record that once."""
         if report.has_state and round_number > 0:
             self._since.setdefault(worker.index, round_number)
         lost = worker.index, self.state.counted.get(worker.index, 0)
@@ -33,14 +33,14 @@ class ClientStates(Feature):
             self.state.record(ClientStateLost(worker=worker.name, round=lost[1]))
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
-        """Say so if the worker's last update that has counted had a state."""
+        """Set ``has_state`` if the worker saved a client state with its last aggregated update."""
         since, counted = self._since.get(worker.index), self.state.counted.get(worker.index, 0)
         return order if since is None or counted < since or order.counted != counted else order.model_copy(update={"has_state": True})
 
     def save(self) -> dict[str, Any]:
-        """Save those rounds."""
+        """Save the first round with a client state for each worker."""
         return {"state_since": {str(index): number for index, number in self._since.items()}} if self._since else {}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read them."""
+        """Restore the first round with a client state for each worker."""
         self._since = {int(index): number for index, number in saved.get("state_since", {}).items()}

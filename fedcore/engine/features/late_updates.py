@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 
 
 class LateUpdates(Feature):
-    """Lets stragglers continue after their round has closed. Every job has it, because the field may be set while the job runs."""
+    """Lets stragglers finish after their round has closed. Every job has this feature, because the field can be set while it runs."""
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
         self._before: dict[int, tuple[int, int]] = {}
-        """By index: the round of the worker's last late update, and the last round that had counted before it."""
+        """For each worker index: the round of its last late update, and its previous entry in ``state.counted``, for undoing it."""
 
     def awaits(self, worker: Worker, round_number: int) -> bool:
-        """Return whether this round has closed without the worker's answer, and the next round would take it."""
+        """Return whether this is the round that closed last, the worker has not answered it, and another round follows."""
         state, closed = self.state, self.state.closed
         if not state.spec.quorum.late_rounds or closed is None or not closed.number == round_number < state.spec.rounds:
             return False
@@ -38,7 +38,7 @@ class LateUpdates(Feature):
         """Add the update to the next round, at half its weight."""
         state, report = self.state, event.report
         assert state.closed is not None
-        state.closed.accept(worker.index, ClientMetrics.of_training(report), arrived)  # a repetition is then a duplicate
+        state.closed.accept(worker.index, ClientMetrics.of_training(report), arrived)  # makes a resent update a duplicate
         self._before[worker.index] = event.round, state.counted.get(worker.index, event.round - 1)
         state.counted[worker.index] = event.round
         state.emit(msg.Merge(report.upload, worker.name, max(report.samples // 2, 1), worker.index, late=True))
@@ -47,7 +47,7 @@ class LateUpdates(Feature):
         )
 
     def on_final(self, kind: TaskKind) -> None:  # noqa: ARG002 - the signature of the hook
-        """Revoke the late updates of a round that was aborted."""
+        """Undo the late updates that were waiting for a round that will now never close."""
         self.state.counted |= {index: before for index, (number, before) in self._before.items() if number == self.state.version}
 
     def pin(self, changed: Spec) -> Spec:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class SelectionState(BaseModel):
-    """What the evaluations so far have shown. It is saved with each global model."""
+    """The history of the main metric, as far as selection and early stopping need it. It is saved with each global model."""
 
     metric: str | None = None
     mode: Mode | None = None
@@ -31,11 +31,11 @@ class SelectionState(BaseModel):
     reference: float | None = None
     """The value of the last improvement that was larger than ``minDelta``."""
     stalled: int = 0
-    """Evaluations since then."""
+    """Number of evaluations since that improvement."""
 
 
 class ModelSelection(Feature):
-    """Follows the main metric.
+    """Tracks the main metric, retains the best model, and stops training at the target or when patience runs out.
 
     A global model is evaluated during the next round. If training stops early, that round is aborted, so the final model is the one that
     caused the stop. A restarted coordinator decides again from the checkpoint of that model and its evaluation in the event log.
@@ -96,6 +96,6 @@ class ModelSelection(Feature):
         return {"selection": self.selection.model_dump(mode="json")}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read them."""
+        """Restore the history of the main metric."""
         if "selection" in saved:
             self.selection = SelectionState.model_validate(saved["selection"])

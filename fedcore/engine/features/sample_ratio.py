@@ -1,6 +1,6 @@
 """Refuse a worker that claims far more samples than all others together, which is usually a mistake such as counting bytes.
 
-The verdict depends on the claims of all workers, not on their order: until all are known, such a worker only waits.
+The verdict does not depend on the order of registration: until all claims are known, a suspect worker is only asked to wait.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class SampleRatio(Feature):
     ----------
     state : SharedState
     setting : str
-        Name of that limit, for messages.
+        Name of the setting that limits samples, for error messages.
     """
 
     def __init__(self, state: SharedState, setting: str = "spec.workers.maxSamples") -> None:
         super().__init__(state)
         self._setting = setting
         self._claims: dict[int, int] = {}
-        """By index: the last claim, even if its worker was refused or is absent."""
+        """The last number of samples claimed at each index, even if that worker was refused or is absent."""
         self._counted_late: set[int] = set()
         """Workers that learn their samples only by training. Their claim is the largest count that they have reported."""
 
@@ -73,7 +73,7 @@ class SampleRatio(Feature):
         return welcome
 
     def evictions(self) -> Iterable[tuple[Worker, str]]:
-        """Return the worker that would have to wait or be refused if it registered now."""
+        """Return the worker with the largest claim, if the claims known by now show it to be out of proportion."""
         index = max(self._claims, key=self._claims.__getitem__, default=None)
         worker = None if index is None or index in self._counted_late else self.state.members.at(index)
         if worker is None or self._counted_late - self._claims.keys() or not self._is_excessive(worker.index, worker.samples):
@@ -81,7 +81,10 @@ class SampleRatio(Feature):
         return [(worker, f"it claims more than {MAX_RATIO:,} times the samples of the others")]
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Fail a round in which late counts reveal such a claim. Its update is already in the sum, which must not become a global model."""
+        """Fail the job if a count that was first reported with an update is out of proportion.
+
+        That update is already part of the round's sum, so the sum must not become a global model.
+        """
         if not self._counted_late:
             return None
         samples = {index: current.results[index].samples for index in current.counted}
@@ -96,12 +99,15 @@ class SampleRatio(Feature):
         return {"claims": {str(index): samples for index, samples in self._claims.items()}, "counted_late": sorted(self._counted_late)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the claims."""
+        """Restore the claims."""
         self._claims = {int(index): samples for index, samples in saved.get("claims", {}).items()}
         self._counted_late = set(saved.get("counted_late", ()))
 
     def _suspect(self, hello: Hello) -> int | None:
-        """Return the index of a worker whose claim is out of proportion to the known ones. Record the claim, for judging the others."""
+        """Return the worker's index if its claim is out of proportion to the known ones, else None.
+
+        A suspect claim is recorded too, because the other workers are judged against it.
+        """
         index = self.state.members.find_index(hello)
         if not isinstance(index, int) or hello.samples_unknown or not self._is_excessive(index, hello.samples):
             return None
@@ -128,7 +134,7 @@ class SampleRatio(Feature):
         return self.state.spec.workers.display_name(index, self.state.members.names.get(index))
 
     def _describe(self, who: str, samples: int) -> str:
-        """Omit the others' samples, because the worker reads this."""
+        """Explain a refusal. The refused worker reads the text, so it must not reveal the others' sample counts."""
         return (
             f"{who} claims {samples} samples, more than {MAX_RATIO:,} times as many as all others together, which would then have almost "
             f"no weight; correct the count, or allow it by setting {self._setting} to at least {samples}"

@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 
 
 class ShareLimit(Feature):
-    """Computes the cap from the registered samples of the workers that a round samples when it opens."""
+    """Caps aggregation weights. The cap is computed when a round opens, from the sample counts of its participants."""
 
     def __init__(self, state: SharedState, max_share: float) -> None:
         super().__init__(state)
         self._max_share = max_share
         self._cap = MAX_SAMPLES
         self._restored: dict[int, int] = {}
-        """By index: the samples of the workers that were live at the checkpoint."""
+        """Sample counts of the workers that were live at the checkpoint, by index."""
 
     def check_worker(self, hello: Hello) -> Fault | None:
         """Refuse a worker that does not know its samples yet."""
         return refuse(SAMPLES_NEEDED) if hello.samples_unknown else None
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:
-        """Set the cap. A round that reopens after a restart has no live workers yet, so it repeats its sample among the saved ones."""
+        """Compute the cap. Right after a restart no worker is live, so draw the round's participants from the saved counts instead."""
         samples = [worker.samples for worker in sampled]
         if not samples:
             order = sampling_order(self.state, current.number)
@@ -46,13 +46,13 @@ class ShareLimit(Feature):
         return min(weight, self._cap)
 
     def save(self) -> dict[str, Any]:
-        """Save the samples of the workers that the next round can sample."""
+        """Save the sample counts of the workers that may take part in the next round."""
         return {"samples": {str(worker.index): worker.samples for worker in self.state.members.live() if TaskKind.TRAIN in worker.kinds}}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the saved samples."""
+        """Restore the sample counts."""
         self._restored = {int(index): samples for index, samples in saved.get("samples", {}).items()}
 
     def can_reopen(self) -> bool:
-        """Return whether the checkpoint has the samples of a quorum."""
+        """Return whether the checkpoint has the sample counts of enough workers for a quorum."""
         return len(self._restored) >= self.state.required
