@@ -1,1 +1,7 @@
-"""A client: one task with its data and state. Workers and simulations run the same lifecycle."""
+"""A client: one instance of the user's task, with its data and its state.
+
+This package turns an order into an update, and knows nothing about the network. A worker runs one client and a simulation runs many,
+through the same code.
+
+Read `lifecycle` first. It calls `task_runner`, which runs the user's code, and `state`, which keeps the client's state between rounds.
+"""

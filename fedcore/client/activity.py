@@ -1,4 +1,4 @@
-"""What a client can do, and what it is doing."""
+"""A client's capabilities, and the progress of its current task."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedcore.protocol.messages import TaskKind
 
 @dataclass(slots=True)
 class Activity:
-    """What the worker is busy with, shared by its main thread and the heartbeat thread."""
+    """The worker's current task. The main thread and the heartbeat thread share it."""
 
     round: int | None
     """None for work that belongs to no round."""
@@ -23,7 +23,7 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Abilities:
-    """What the worker can do. Its sample counts are 0 until the task has loaded its data."""
+    """The sample counts and task kinds that a worker registers with. The counts are 0 until the task has loaded its data."""
 
     samples: int = 0
     eval_samples: int = 0

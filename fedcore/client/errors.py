@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 class WorkerExitError(Exception):
-    """The worker has to end, because its work is done or because of an error that a retry does not fix."""
+    """The worker must exit: its work is done, or it hit an error that a retry would not fix."""
 
     def __init__(self, status: ExitStatus) -> None:
         super().__init__(status.message)

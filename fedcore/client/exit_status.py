@@ -1,4 +1,7 @@
-"""How a worker process ends: reason, message and exit code. The reasons are API: the operator reads them from the termination message."""
+"""How a worker process exits: reason, message and exit code.
+
+The reasons are a stable interface, because the operator reads them from the pod's termination message.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class ExitReason(StrEnum):
 
 
 class PublicCause(StrEnum):
-    """All that a worker that distrusts the coordinator tells it about a failure. The details are in the worker's own log."""
+    """A fixed description of a failure. A worker that distrusts the coordinator reports only this, and logs the details locally."""
 
     POLICY = "the policy of its site does not allow what the job asks for"
     VIOLATION = "secure aggregation refused a request of the coordinator"
@@ -77,12 +80,12 @@ class ExitStatus:
     quorum_failed: bool = False
     """Whether the job ended for lack of a quorum."""
     detail: str = ""
-    """Text of an error that the user's code raised. It may contain data, so only the worker's own log has it."""
+    """Text of an exception from the user's code. It may contain private data, so it goes only to the worker's own log."""
     cause: PublicCause | None = None
 
     @property
     def fixed_message(self) -> str:
-        """One of a few fixed sentences. Even the line at which a task has failed can depend on its data."""
+        """A message that is safe to send to an untrusted coordinator. Even the line at which a task failed can reveal its data."""
         return str(self.cause or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED))
 
     @property
@@ -92,7 +95,7 @@ class ExitStatus:
 
 
 def after_stop(reason: str) -> ExitStatus:
-    """Return the exit status for the reason of a stop task."""
+    """Return the exit status for a ``stop`` order with this reason."""
     if reason == "Retired":
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
     return ExitStatus(ExitReason.STOPPED, f"the job has ended: {reason}", reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE})

@@ -1,7 +1,7 @@
-"""One client's way through a round: restore its state, train, transform, encode, and store the new state.
+"""One client's steps in a round: restore its state, train, transform and encode the update, and save the new state.
 
-A worker runs one `Client`, a simulation process many, and a relay one whose training is a round of its devices. So a job gives the same
-result however it runs.
+A worker runs one `Client`, and a simulation process runs many. A relay runs one whose training step is a round of its devices. Since all of
+them share this code, a job gives the same result however it is run.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fedcore.tensors.weights_file import WeightsFile
 
 _TASK, _UPLOAD = "task/", "upload/"
-"""Prefixes of the names in a snapshot: ``context.state``, and the state of transforms and codec."""
+"""Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of the transforms and the codec."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +44,15 @@ class Contribution:
 
     report: UpdateReport
     body: memoryview | None = None
-    """What is uploaded, if anything."""
+    """The bytes to upload, if any."""
     compression: str = ""
     """Name of the codec, if the coordinator has to decode the body."""
     sealed: SealedUpdate | None = None
-    """Instead of a body, if the update must not leave the worker as it is."""
+    """Set instead of ``body`` if the update has to be masked before it leaves the worker."""
 
 
 class Trainer(Protocol):
-    """What does a client's computing: the user's task (`TaskRunner`), or the devices behind a relay."""
+    """The source of a client's results: the user's task (`TaskRunner`), or the devices behind a relay."""
 
     @property
     def abilities(self) -> Abilities:
@@ -62,7 +62,10 @@ class Trainer(Protocol):
         """Create the initial weights."""
 
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
-        """Train from the weights in ``file``, and write the result to it. With a strategy's ``request``, ``file`` is its blank reply."""
+        """Train from the weights in ``file``, and overwrite them with the result.
+
+        With a strategy's ``request``, the weights come from the request, and ``file`` is the blank reply to fill in.
+        """
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the weights in ``file``."""
@@ -73,14 +76,14 @@ class Trainer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """What happens to a trained model before it is uploaded.
+    """The transforms and the codec that a trained model passes through before it is uploaded.
 
     Attributes
     ----------
     transforms : sequence of Transform
     codec : Codec
     rounded : callable (samples) -> int
-        Returns the number of samples that the site reveals.
+        Rounds a sample count to the precision that the site is willing to reveal.
     """
 
     transforms: Sequence[Transform] = ()
@@ -97,25 +100,25 @@ class Pipeline:
 
     @property
     def needs_base(self) -> bool:
-        """Whether the client needs a copy of the global model, which the task overwrites."""
+        """Whether the pipeline needs the global model. The task overwrites it, so the client then keeps a copy."""
         return self.codec is not PLAIN or any(type(one).on_client is not Transform.on_client for one in self.transforms)
 
 
 class Client:
-    """Takes one client through the orders of a job.
+    """Carries out a job's orders for one client, and keeps its state consistent with the updates that were aggregated.
 
     Parameters
     ----------
     trainer : Trainer
-        Does the computing.
+        Trains and evaluates.
     pipeline : Pipeline
         Transforms and encodes its results.
     state_dir : Path
-        Folder that outlives the process.
+        Directory for the snapshots of the state. It persists across restarts.
     state : dict of ndarray, optional
-        The task's ``context.state``. Its content now is the state before the first round.
+        The task's ``context.state``. Its current content is taken as the initial state.
     accepted : callable (round), optional
-        Called when an update is known to have counted.
+        Called once the update of a round is known to have been aggregated.
     """
 
     def __init__(
@@ -138,7 +141,7 @@ class Client:
     def of_task(
         cls, create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, state_dir: Path, pipeline: Pipeline
     ) -> Self:
-        """Create the user's task, and return its client. Takes and raises what `TaskRunner` does."""
+        """Create the user's task, and return a client for it. See `TaskRunner` for the parameters and errors."""
         runner = TaskRunner(create_task, welcome, options, state_dir, pipeline.rounded)
         return cls(runner, pipeline, state_dir, runner.state, runner.accepted if runner.wants_accepted else None)
 
@@ -153,7 +156,7 @@ class Client:
         return self._trainer.task if isinstance(self._trainer, TaskRunner) else None
 
     def prepare(self, order: TaskOrder) -> None:
-        """Give the task the state that it will have when it carries out this order."""
+        """Restore the state that the task needs for this order, without carrying the order out."""
         self._restore(order)
 
     def initialize(self, order: TaskOrder) -> Contribution:
@@ -164,7 +167,7 @@ class Client:
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> Contribution | None:
         """Train from the global model in ``file``, which is overwritten. Return None if the activity was superseded meanwhile.
 
-        With a strategy's ``request``, ``file`` is its blank reply.
+        With a strategy's ``request``, the weights come from the request, and ``file`` is the blank reply to fill in.
         """
         carried = self._restore(order)
         base = ModelBytes(file.layout, memoryview(bytes(file.body) if self._pipeline.needs_base else b""))
@@ -205,7 +208,7 @@ class Client:
         return report.model_copy(update={"lost_state": True}) if self._lost_state else report
 
     def _restore(self, order: TaskOrder) -> Weights:
-        """Return to the state after the last update that counted, and return the part that belongs to the pipeline."""
+        """Roll back to the state after the last aggregated update, and return the pipeline's part of that state."""
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
         self._has_snapshot, self._lost_state = bool(snapshots), bool(order.has_state and not snapshots)
         if not snapshots:
@@ -225,7 +228,7 @@ class Client:
 
 
 def last_counted(order: TaskOrder) -> int:
-    """Return the round after which none of this worker's updates has counted."""
+    """Return the last round that may include an update from this worker. Snapshots of later rounds are obsolete."""
     return order.round - (order.kind is TaskKind.TRAIN) if order.counted is None else order.counted
 
 

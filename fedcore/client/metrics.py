@@ -1,4 +1,4 @@
-"""Turn the metrics that a task returns into those that a report may carry."""
+"""Validate the metrics that a task returns, and convert them for the report."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _MAX_NAME_CHARS = 64
 
 
 def read_evaluation(evaluated: Evaluated) -> ClientMetrics:
-    """Return a task's evaluation. A statistic is kept even if it has no value at this site, because it adds to the pooled one."""
+    """Convert the result of a task's ``evaluate``.
+
+    A statistic is kept even if this site has too little data to compute its value, because it still contributes to the pooled value.
+    """
     given = getattr(evaluated, "statistics", {})
     statistics = {str(name): statistic for name, statistic in given.items() if _is_name(str(name)) and statistic.is_valid}
     values = read_values({name: value for name, value in evaluated.metrics.items() if name not in given})
@@ -45,7 +48,7 @@ def read_values(given: Mapping[Any, Any]) -> dict[str, float]:
 
 
 def to_number(value: Any) -> float | None:
-    """Return a number, a tensor with one element or a statistic as a float; None for anything else, and if it is not finite."""
+    """Convert a number, a one-element tensor or a statistic to a float. Return None for other types and non-finite values."""
     if isinstance(value, Statistic):
         return value.value()
     if not isinstance(value, str | bytes):

@@ -1,4 +1,4 @@
-"""The client's side of the round protocol: how a contribution may leave the worker."""
+"""The client's side of the round protocol, which decides in what form an update leaves the worker."""
 
 from __future__ import annotations
 
@@ -14,20 +14,23 @@ if TYPE_CHECKING:
 
 
 class Protection:
-    """Plain rounds, in which the coordinator receives each update as it is. Secure aggregation overrides every method."""
+    """The plain protocol: updates are sent in the clear. Secure aggregation overrides every method."""
 
     kinds: frozenset[TaskKind] = frozenset()
-    """Further kinds of orders that `answer` carries out."""
+    """The protocol's own kinds of orders, which `answer` carries out."""
     hides_metrics = False
     codec: Codec | None = None
-    """Takes the place of the job's codec."""
+    """If set, this codec replaces the job's."""
 
     def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:  # noqa: ARG002 - for subclasses
-        """Return the order to carry out, before the task can change the downloaded ``model``, which is None for the initial weights."""
+        """Inspect an order and its global model before the task can modify the model, and return the order to carry out.
+
+        ``model`` is None if the order is to create the initial weights.
+        """
         return order
 
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:  # noqa: ARG002 - for subclasses
-        """Return what is sent first for the result of training or evaluation."""
+        """Return what to send for a result of training or evaluation. A protocol may hold the result back, and send keys instead."""
         return contribution
 
     def withhold(self, report: UpdateReport) -> UpdateReport:
@@ -35,8 +38,8 @@ class Protection:
         return report
 
     def answer(self, order: TaskOrder) -> Contribution:
-        """Carry out a further step of the protocol."""
+        """Carry out an order of one of the protocol's own `kinds`."""
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"the job has no secure aggregation, but the coordinator orders {order.kind}"))
 
     def forget(self) -> None:
-        """Drop the sealed update."""
+        """Discard the update that `seal` has held back."""

@@ -1,7 +1,7 @@
-"""Transactional client state: what a round changes is kept only if the client's update counts.
+"""Transactional client state: the changes of a round are kept only if the client's update is aggregated.
 
-Each training writes a snapshot before its update is sent. Only the coordinator knows whether that update made it into a global model, and
-says so in its next order (`fedcore.protocol.messages.TaskOrder.counted`). The snapshot is then committed or deleted.
+After training, the client writes a pending snapshot, and then sends its update. Only the coordinator knows whether that update made it into
+a global model, and says so in its next order (`fedcore.protocol.messages.TaskOrder.counted`). The snapshot is then committed or deleted.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 _PENDING, _COMMITTED = "pending", "safetensors"
 _CHECKSUM = "checksum"
-"""Tensor with the XXH3 of the file, computed while it is zero."""
+"""Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor set to zero."""
 _KEPT = 2
-"""Committed snapshots to keep. A restarted coordinator may go back by one: to an older checkpoint, or to before a late update."""
+"""Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older checkpoint or to before a late update.
+"""
 
 
 class StateStore:
@@ -49,14 +50,14 @@ class StateStore:
         sync_directory(self._folder)
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[tuple[int, bool]]:
-        """Delete the snapshots of rounds after ``counted``. Return the round of each other one, oldest first, and whether it is pending.
+        """Delete the snapshots of rounds after ``counted``, and return (round, is_pending) for the remaining ones, oldest first.
 
-        With ``has_state``, a snapshot of the round ``counted`` is known to have been written.
+        ``has_state`` asserts that a snapshot was written in round ``counted``.
 
         Raises
         ------
         WeightsFormatError
-            There are snapshots, but not the one that is needed: they are out of date, or the run has gone back too far. None was deleted.
+            The needed snapshot is missing, but others exist: they are out of date, or the run went back too far. Nothing is deleted.
         """
         try:
             names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - half the time, for each simulated client

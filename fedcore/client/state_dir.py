@@ -1,7 +1,7 @@
 """The folder in which a task keeps its state (`fedcore.tasks.Context.state_dir`).
 
-Each worker has its own below ``--state-dir``, and locks it: the next attempt may start before the last process of this worker has ended, on
-a cluster even on the same volume, and two must never write to it.
+Each worker has its own folder below ``--state-dir``, and locks it. The lock is needed because a restarted worker may come up before its
+predecessor has exited, even on the same volume of a cluster.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 
 _LOCK_SECONDS = 60.0
-"""Maximum wait for an earlier process. It was replaced when this one registered, and ends when its task returns."""
+"""How long to wait for the predecessor's lock. That process was replaced when this one registered, and exits once its task returns."""
 
 
 def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
-    """Create and lock the folder of this worker until the process ends; without ``--state-dir`` it is a temporary one.
+    """Create this worker's folder, and lock it until the process exits. Without ``--state-dir``, use a temporary folder.
 
     Raises
     ------
@@ -81,5 +81,5 @@ def read_secret(options: WorkerOptions, *, private: bool = False) -> str:
 
 @cache
 def _secret_of_process() -> str:
-    """Return the same secret for each task of this process, so that one which is created again splits its data in the same way."""
+    """Return one secret for the whole process, so that a task that is created again splits its data in the same way."""
     return secrets.token_hex(32)

@@ -62,7 +62,10 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
 
 
 def budget_options(options: WorkerOptions) -> BudgetOptions:
-    """Return where a worker records its privacy spending: in the dataset's ledger, or else in one of its own or of its site."""
+    """Return the options of a worker's privacy budget.
+
+    Spending is recorded in the dataset's ledger if there is one, and otherwise in a ledger for the site or worker in the state directory.
+    """
     lasting = None if options.temporary_state else options.state_dir
     own = None if lasting is None else lasting / f"{options.site or options.display_name}.ledger"
     return BudgetOptions(
@@ -77,7 +80,7 @@ def budget_options(options: WorkerOptions) -> BudgetOptions:
 
 
 class TaskRunner:
-    """The user's task for this worker.
+    """Creates the user's task, and calls it with seeded random numbers, privacy accounting and error handling.
 
     Parameters
     ----------
@@ -86,11 +89,11 @@ class TaskRunner:
     welcome : Welcome
         The coordinator's answer to the registration, with the job's parameters.
     options : WorkerOptions
-        Has the folder of the data, the file for the final model, and the factor by which to slow down the training.
+        The worker's options, such as the data directory and the privacy ledger.
     state_dir : Path
         Folder in which the task keeps its state. It is created if the task asks for it.
     rounded : callable (samples) -> int
-        Returns the number of samples that the site reveals.
+        Rounds a sample count to the precision that the site is willing to reveal.
 
     Raises
     ------
@@ -118,7 +121,7 @@ class TaskRunner:
         self.state: Weights = {}
         """The task's ``context.state``."""
         self.record_error: Exception | None = None
-        """The first error for which the latest private training has skipped a record."""
+        """The first exception that made the latest private training skip a record."""
         context = _Context(
             state=self.state,
             index=index,
@@ -174,7 +177,7 @@ class TaskRunner:
         if eval_samples > 0 and hasattr(self._task, evaluate):
             kinds.add(TaskKind.EVALUATE)
         self.wants_accepted = getattr(self._task, "accepted", None) is not None
-        # Only a further order says whether the update of the last round has counted.
+        # The task learns whether its last update was aggregated only from a later order, so make sure that there is one.
         needs_order = welcome.baselines or (self.wants_accepted and TaskKind.EVALUATE not in kinds)
         if hasattr(self._task, "finish") or self._model_file is not None or needs_order:
             kinds.add(TaskKind.FINISH)
@@ -194,7 +197,7 @@ class TaskRunner:
         return self._task
 
     def _number_patients(self, method: str, records: int) -> NDArray[np.intp]:
-        """Return the patient of each record as a number from 0, given the name of the task's method that identifies them."""
+        """Return each record's patient as an index from 0. ``method`` names the task's method that returns the patient IDs."""
         given = getattr(self._task, method)() if hasattr(self._task, method) else None
         if given is None or np.shape(given) != (records,):
             raise NotPrivateError(
@@ -203,7 +206,7 @@ class TaskRunner:
         return np.unique(np.asarray(given), return_inverse=True)[1]
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
-        """Create the initial weights; with ``order.layout_only``, empty tensors that have only their names, order and roles."""
+        """Create the initial weights. With ``order.layout_only``, the tensors are empty, and convey only names, order and roles."""
         with self._user_code("creating the initial weights"), seeded("init", order.seed):
             try:
                 weights = self._task.initial_weights(order.seed) if hasattr(self._task, "initial_weights") or not order.layout_only else {}
@@ -223,15 +226,15 @@ class TaskRunner:
             return WeightsFile.encode(weights, roles), UpdateReport(base="", samples=self.abilities.samples)
 
     def accepted(self, round_number: int) -> None:
-        """Tell the task that its update of this round has counted."""
+        """Tell the task that its update for this round was aggregated."""
         with self._user_code("accepted"):
             self._task.accepted(round_number)  # type: ignore[attr-defined]  # called only if `wants_accepted`
 
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
         """Train from the weights in ``file`` and write the new ones to it; evaluate the global model first if the order requests it.
 
-        If the activity is superseded meanwhile, neither the report nor the file is of any use. The report declines the round if the
-        privacy budget is spent. With a strategy's ``request``, ``file`` is its blank reply, and the task may decline too.
+        If the activity is superseded meanwhile, the caller must discard the report and the file. If the privacy budget is spent, the report
+        declines the round. With a strategy's ``request``, ``file`` is the blank reply to fill in, and the task itself may decline.
         """
         epochs = order.work.epochs if order.work is not None else 1.0
         with _accounting():
@@ -239,7 +242,8 @@ class TaskRunner:
         if self._budget is not None and private is None:
             return _report(order, None, samples=0, declined=BUDGET_SPENT)
         evaluated = None
-        if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:  # on copies, because the task may adapt the model first
+        # Evaluate on copies, because the task may fine-tune the model first.
+        if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:
             state = {name: value.copy() for name, value in self.state.items()}
             evaluated = self._evaluate(file.copy().tensors() if request is None else request.arguments()[0], order, order.round - 1)
             self.state.clear()
@@ -281,7 +285,7 @@ class TaskRunner:
                     raise NotPrivateError(
                         "the task changed the model without calling work.private.noisy_mean, so its update has no noise and was not sent"
                     )
-        if self._budget is not None:  # the loss and the exact number of samples have no noise
+        if self._budget is not None:  # withhold the loss and the exact sample count, which have no noise
             return _report(order, evaluated, samples=self._budget.samples, seconds=seconds, epsilon=self._budget.epsilon)
         with self._user_code("training"):
             metrics = read_values(getattr(trained, "metrics", {}))
@@ -328,10 +332,11 @@ class TaskRunner:
 
     @contextmanager
     def _user_code(self, action: str) -> Iterator[None]:
-        """Stop the worker with a reason if user code raises. The reason omits the error text, which may contain data."""
+        """Turn an exception from user code into a `WorkerExitError`. Its message omits the exception's text, which may contain data."""
         try:
             yield
-            report_progress()  # one order may be many calls: for simulated clients, for a baseline, or to evaluate and then train
+            # Report after each call: one order may make many, for simulated clients, for a baseline, or to evaluate and then train.
+            report_progress()
         except InvalidParameterError as error:
             message = describe_error(error)
             if error.name in self._parameters:  # the name and value appear in the job, so the coordinator already knows them
@@ -367,7 +372,7 @@ def _report(order: TaskOrder, evaluated: ClientMetrics | None, **fields: Any) ->
 
 
 class _Context(Context):
-    """Creates the folder for the state when it is read: most tasks keep none, and a process may have thousands of simulated clients."""
+    """A context that creates ``state_dir`` on first access: most tasks never use it, and a process may simulate thousands of clients."""
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
@@ -377,7 +382,7 @@ class _Context(Context):
 
 
 class _Slowdown:
-    """Makes the time between its calls longer by ``factor``; returns at once when ``interrupted`` is set."""
+    """Simulates a slow machine by stretching the time between calls to `wait` by ``factor``. Stops once ``interrupted`` is set."""
 
     def __init__(self, factor: float, interrupted: Event) -> None:
         self._factor = factor
