@@ -171,7 +171,7 @@ class Client:
         """
         carried = self._restore(order)
         base = ModelBytes(file.layout, memoryview(bytes(file.body) if self._pipeline.needs_base else b""))
-        report = self._noting_loss(self._trainer.train(order, file, activity, request))
+        report = self._flag_lost_state(self._trainer.train(order, file, activity, request))
         if activity.superseded.is_set():
             return None
         if report.declined:
@@ -197,14 +197,14 @@ class Client:
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._noting_loss(self._trainer.evaluate(order, file))
+        return self._flag_lost_state(self._trainer.evaluate(order, file))
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._noting_loss(self._trainer.finish(order, file))
+        return self._flag_lost_state(self._trainer.finish(order, file))
 
-    def _noting_loss(self, report: UpdateReport) -> UpdateReport:
+    def _flag_lost_state(self, report: UpdateReport) -> UpdateReport:
         return report.model_copy(update={"lost_state": True}) if self._lost_state else report
 
     def _restore(self, order: TaskOrder) -> Weights:
