@@ -1,7 +1,7 @@
 """Aggregates the updates of a round and writes the new global model, in threads, so that the event loop stays free.
 
-Accepted updates are added while others still arrive: one thread takes all that wait, in order. When the round closes, the updates that
-wait are added in the same pass that writes the new global model.
+Accepted updates are added to the running aggregate while others are still arriving: one thread drains the queue in order. When the round
+closes, the updates still queued are added in the same pass that writes the new global model.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 _MAX_LANES = 4
-"""Threads that compute at the same time. More gain nothing, because memory is the bottleneck."""
+"""Maximum number of threads that aggregate in parallel. More gain nothing, because memory bandwidth is the bottleneck."""
 _LISTED_TENSORS = 20
 _MAX_CONCAT_BYTES = 256 * 2**20
 """Maximum size of a reply that is concatenated, which its request does not limit."""
@@ -70,17 +70,17 @@ class WrittenVersion:
     aggregation_s: float
     checkpoint_s: float
     fsync_s: float
-    """Part of the above that was spent waiting for the disk."""
+    """The part of these times that was spent waiting for the disk."""
     sha256: str = ""
-    """Of the file, if updates are masked."""
+    """SHA-256 of the model file. It is computed only with secure aggregation."""
     compared: Sequence[Comparison] = ()
-    """Its updates, with ``aggregation.compareUpdates``."""
+    """How the round's updates compare with each other. Empty without ``aggregation.compareUpdates``."""
     precision_lost: PrecisionLost | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class _Accepted:
-    """An update that counts, with what is to be done to it before it is added."""
+    """An accepted update, with the transforms to apply before it is added."""
 
     upload: Upload
     file: UpdateFile
@@ -88,7 +88,7 @@ class _Accepted:
 
 
 class Aggregator:
-    """Adds updates to the open round, and closes it into the next global model.
+    """Accumulates the updates of the open round, and turns them into the next global model.
 
     Parameters
     ----------
@@ -134,9 +134,9 @@ class Aggregator:
         self._waiting: list[_Accepted] = []
         self._kept: list[_Accepted] = []
         self._late: list[_Accepted] = []
-        """Updates for a round that has closed. They are added when the next one does."""
+        """Updates that missed their round. They are added when the next round closes."""
         self._bases: dict[int, StoredVersion] = {}
-        """By round: the global models of the latest and the previous round."""
+        """The base of the latest round and of the previous one, by round number."""
         self._merging: asyncio.Task[None] | None = None
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
@@ -164,13 +164,13 @@ class Aggregator:
         return self._masked
 
     def base_of(self, round_number: int) -> BaseVersion:
-        """Return the global model of the latest round, or of the previous one."""
+        """Return the base of a round, which must be the latest round or the previous one."""
         stored = self._bases[round_number]
         assert self.base is not None
         return self.base if stored is self._stored else BaseVersion(stored.checked, _open(stored.path))
 
     def refusal(self, upload: Upload) -> str | None:
-        """Return why there is no memory for the sums with this update, or None."""
+        """Return a reason to reject this update if adding it would exceed the memory budget of the exact sums, else None."""
         return None if self._budget is None else self._budget.refusal(upload.checked)
 
     def codec_of(self, compression: str) -> Codec | None:
@@ -180,7 +180,7 @@ class Aggregator:
         return self._codec if compression == self._codec.name and self._codec.compresses else None
 
     def size_limit(self, codec: Codec) -> tuple[int, str]:
-        """Return the maximum length in bytes of an upload in the open round, and what sets it."""
+        """Return the maximum size in bytes of an upload in the open round, and the source of that limit for error messages."""
         assert self.base is not None
         if codec is not PLAIN:
             return codec.size(self.base.layout), "the job's encoding"
@@ -198,7 +198,7 @@ class Aggregator:
         late: bool = False,
         transforms: Sequence[Transform] = (),
     ) -> None:
-        """Transform and add an update; return at once. If one cannot be added, no later one is, and `close` raises the error."""
+        """Queue an update to be transformed and added. If that fails, later updates are not added, and `close` raises the error."""
         file = self._codec.stored_as(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
         accepted = _Accepted(upload, file, () if self._codec.additive else transforms)
         (self._late if late else self._waiting).append(accepted)
@@ -290,7 +290,7 @@ class Aggregator:
         state : mapping
             State of the job, stored with the version.
         sync : callable
-            Syncs the event log; it is called before the version counts.
+            Syncs the event log. It is called before the checkpoint is committed.
         masked : SecureSum, optional
             What the members have sent to unmask the sum, if the updates are masked.
 
@@ -303,7 +303,7 @@ class Aggregator:
         UnmaskingError
             The masks cannot be removed.
         """
-        last, self._waiting = self._waiting, []  # now, and not when the coroutine starts: `_merge_waiting` would take them first
+        last, self._waiting = self._waiting, []  # take the queue before the coroutine starts, or `_merge_waiting` would drain it first
         late, self._late = self._late, []
         return self._close(last, late, version, state, sync, masked)
 
@@ -332,7 +332,9 @@ class Aggregator:
         return written
 
     async def adopt(self, source: Upload | None, state: Mapping[str, Any], version: int = 0) -> WrittenVersion:
-        """Store an upload as a global model: the initial weights, or what a relay has downloaded. Only a strategy can do without one.
+        """Store an upload as a global model: the initial weights, or a model that a relay has downloaded.
+
+        ``source`` may be None only in a job with a strategy.
 
         Raises
         ------
@@ -357,7 +359,7 @@ class Aggregator:
         return self._versions.adopt(file, file.checked.layout.file_bytes, state, version)
 
     def _hash(self, path: Path) -> str:
-        """Return the SHA-256 that secure aggregation members compare. The checksum that identifies a model could be forged."""
+        """Return the SHA-256 that workers compare in secure aggregation. The fast checksum that identifies a model could be forged."""
         return "" if self._held is None else hash_file(path)
 
     def shut(self) -> None:
@@ -367,7 +369,7 @@ class Aggregator:
 
     def _start_all(self, calls: Sequence[Callable[[], None]]) -> Callable[[], None]:
         if len(calls) == 1:
-            return calls[0]  # the caller runs it when it waits; a thread would take longer
+            return calls[0]  # run it in the caller's thread, which is faster than a handoff
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
     def _write_rounded(self, version: int, kind: Compression, finish: Callable[[Write], Checked], write: Write) -> Checked:
@@ -391,7 +393,7 @@ class Aggregator:
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None], masked: SecureSum | None
     ) -> WrittenVersion:
         lost = None if masked is None else self._unmask(version, masked)
-        if lost is not None:  # with the events that a restarted coordinator logs if this one does not get to it
+        if lost is not None:  # store the event with the checkpoint, so that it is logged even after a crash
             state = {**state, "closed": [[lost.event, lost.fields()], *state["closed"]]}
         began, waited = time.monotonic(), self._versions.waited_s
         compared = self._compare([*(one.file for one in self._kept), *last]) if self._compares else []
@@ -402,7 +404,7 @@ class Aggregator:
     def _store(
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None]
     ) -> tuple[StoredVersion, float]:
-        """Add the last updates and write the checkpoint. Return it, and when the aggregation was complete."""
+        """Add the last updates and write the checkpoint. Return the checkpoint, and the monotonic time at which aggregation ended."""
         aggregation, summed = self._aggregation, 0.0
         assert aggregation is not None
 
@@ -441,7 +443,7 @@ def _map(stored: StoredVersion) -> ModelBytes:
 def _open(path: Path) -> ReadAt:
     """Return a function that reads this file.
 
-    It closes the file when nothing refers to it: a late upload may still need its global model.
+    The file stays open until the function is garbage collected, because a late upload may still need this global model.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 

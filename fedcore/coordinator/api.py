@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 
 _MAX_EXTRA_BYTES = 2**20
-"""How much longer an upload may be than the limit, because programs write safetensors headers differently."""
+"""How far an upload may exceed its size limit. Programs write safetensors headers of different lengths."""
 _STATUS = {Result.ACCEPTED: 201, Result.DUPLICATE: 409, Result.STALE: 409, Result.REJECTED: 422}
 _NO_HEADERS = UploadHeaders()
 _SUM64 = re.compile("[0-9A-Fa-f]{16}")
@@ -90,7 +90,7 @@ class Api:
         self._job = job
         self._site_reports: dict[str, SiteReport] = {}
         self._contested: Counter[str] = Counter()
-        """By site: registrations with its key that were refused because another process holds the slot."""
+        """For each site, the number of registrations with its key that were refused because another process holds the slot."""
         self._token_key = token_key
         self._challenger = Challenger(token_key) if token_key else None
 
@@ -107,7 +107,7 @@ class Api:
         return not self._token_key or self._identify(token) is not None
 
     def _identify(self, token: str) -> Identity | None:
-        """Return the token's identity. A site's slots accept only its key, even if another worker has a token for one."""
+        """Return the identity that a token proves, or None. A site's slots accept only the site's key, never an ordinary token."""
         sites = self._runtime.engine.spec.workers.sites
         if self._challenger is not None and token.startswith(SITE):
             return self._challenger.identify(token, sites)
@@ -115,7 +115,7 @@ class Api:
         return None if identity is None or any(identity.index in site.slots for site in sites) else identity
 
     def authenticate(self, session: str) -> str:
-        """Return the slot of the worker with this session, or an empty string."""
+        """Return ``worker-INDEX`` for the worker with this session, or "" if the session is unknown."""
         found = self._runtime.engine.members.find(session)
         return "" if isinstance(found, msg.Fault) else f"worker-{found.index}"
 
@@ -156,7 +156,8 @@ class Api:
                 return await self._ask(lambda ticket: msg.Heartbeat(session, ticket, number, float(done), float(wait)), waiting)
             case "fedcore.submit", [str(session), int(number), dict(update)]:
                 reply = await self._submit(session, number, dict(update), waiting)
-                if "next" not in update or "weights" in update:  # inline weights hold a slot, which others may be waiting for
+                # Do not wait for the next task after inline weights: the call holds a transfer slot that others may need.
+                if "next" not in update or "weights" in update:
                     return reply
                 following = await self.next_task(session, NextRequest.parse(update["next"]), waiting)
                 return reply | following.to_wire() | ({"weights": following.weights} if following.attached else {})
@@ -176,7 +177,7 @@ class Api:
         return asdict(self._challenger.challenge(question))
 
     def _offer(self, token: str, report: SiteReport) -> dict[str, Any]:
-        """Offer this job to a site."""
+        """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
         engine, hub = self._runtime.engine, self._challenger
         welcome = (one for one in engine.spec.workers.sites if not one.suspended)
         site = None if hub is None else next((one for one in welcome if one.public_key and hub.asks(token, one.name, one.public_key)), None)
@@ -185,7 +186,8 @@ class Api:
         hub.accept(token)
         if self._site_reports.get(site.name) != report:
             self._site_reports[site.name] = report
-            reason = one_line(report.refused.get(engine.run_id) or report.refused.get(self._runtime.uid, ""))  # on a cluster, the latter
+            # On a cluster, sites know the job by its UID.
+            reason = one_line(report.refused.get(engine.run_id) or report.refused.get(self._runtime.uid, ""))
             log_event("site", name=site.name, version=report.version, refuses=reason or None)
             self._runtime.handle(msg.ReportSite(site.name, reason))
         offer = Offer.of(
@@ -289,7 +291,7 @@ class Api:
         """Return the upload that a request continues, or None if it begins a new one."""
         partials = self._runtime.partial_uploads
         paused = partials.find(identity.worker, identity.round, identity.digest)
-        if paused is not None and paused.identity != identity:  # the same bytes mean something else now
+        if paused is not None and paused.identity != identity:  # same digest, but another base, size or encoding
             partials.drop(identity.worker)
             paused = None
         expected = 0 if paused is None else paused.received
@@ -333,7 +335,7 @@ class Api:
         )
 
     def upload_offset(self, session: str, round_number: int, digest: str) -> int:
-        """Return how many bytes of this upload have been kept."""
+        """Return how many bytes of a paused upload have been received, which is the offset at which it resumes."""
         self.heard(session)
         paused = self._runtime.partial_uploads.find(self.authenticate(session), round_number, digest)
         return 0 if paused is None else paused.received
@@ -376,7 +378,7 @@ class Api:
         return _STATUS[Result(reply.result)], reply
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting = nullcontext) -> NextReply:
-        """Return the next task of a worker that has answered, if there is one in time, and its global model if that is small."""
+        """Wait briefly for the next task of a worker that has just reported. If its global model is small, attach it."""
         runtime, began = self._runtime, self._runtime.now()
         task = await runtime.call(lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True), waiting)
         waited = round(runtime.now() - began, 4)
@@ -424,7 +426,7 @@ class Api:
         except asyncio.CancelledError:  # the client has gone, but the thread still writes to the file
 
             def discard(writing: asyncio.Future[None]) -> None:
-                writing.exception()  # else asyncio logs it
+                writing.exception()  # mark any exception as retrieved, or asyncio logs it
                 self.discard_upload(incoming)
 
             writing.add_done_callback(discard)
@@ -473,7 +475,7 @@ class Api:
 
 
 def _versions(hello: Hello) -> str:
-    """Name both versions of FedCore if they differ, since that may be why a worker is refused."""
+    """Return a note with both FedCore versions if they differ, since that may be why the worker is refused. Otherwise return ""."""
     theirs = hello.client.removeprefix("fedcore/")
     return "" if theirs in {hello.client, build_version()} else f"the worker has FedCore {theirs}, the coordinator {build_version()}"
 

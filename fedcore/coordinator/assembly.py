@@ -81,7 +81,7 @@ def build_engine(
         features.append(StrategyRounds(state))
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
-    if spec.simulation is not None:  # these apply the limits below to clients instead of workers
+    if spec.simulation is not None:  # a simulation applies the limits below to its clients, not to workers
         features.append(SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator))
     else:
         features += [SampleLimits(state), ClientStates(state)]

@@ -13,30 +13,30 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import NextRequest, TaskOrder
 
 _ALL_WORKERS_BYTES = 16 * 2**20
-"""Limit for the attachments of all workers together. Unlike downloads they do not take turns, so all may be in memory at once."""
+"""Limit for the attachments of all workers together. Unlike downloads, they do not wait for a slot, so all may be in memory at once."""
 _MAX_CLIENTS_CHARS = 2**18
-"""With a longer list of simulated clients, task and model together could exceed the size of a response."""
+"""Attach nothing if the order's list of simulated clients is longer than this: the response could exceed its size limit."""
 _NOTHING = None, b""
 
 
 class Attachments:
-    """Reads small global models and their deltas, each once.
+    """Caches small global models and their deltas, so that each is read from disk once.
 
     Parameters
     ----------
     versions : CheckpointStore
-        Has the files.
+        The store to read from.
     """
 
     def __init__(self, versions: CheckpointStore) -> None:
         self._versions = versions
         self._model = (-1, "")
-        """Version and id. A relay may write the same version twice."""
+        """Version and checksum of the cached model. The version alone is not enough, because a relay may write the same one twice."""
         self._files: dict[str, bytes | None] = {}
-        """By download path, for that global model. None if the file is too large or does not exist."""
+        """That model's files, by download path. None for a file that is too large or missing."""
 
     def find(self, task: TaskOrder, request: NextRequest, workers: int) -> tuple[str | None, bytes]:
-        """Return the path and the content of what the worker would download for this task, or None and no bytes."""
+        """Return the download path and content of the file that a worker needs for this task, or (None, b"") to attach nothing."""
         base = task.base
         if base is None or task.kind is TaskKind.SUM or not request.model or request.kept == base.version:
             return _NOTHING
@@ -55,5 +55,5 @@ class Attachments:
 def _read(path: Path, max_bytes: int) -> bytes | None:
     try:
         return path.read_bytes() if path.stat().st_size <= max_bytes else None
-    except OSError:  # the worker's download reports that
+    except OSError:  # the worker falls back to a download, which reports the error
         return None

@@ -1,7 +1,7 @@
 """The coordinator's job file. It is reloaded when it changes, and each change becomes an input of the engine.
 
-It is a FederatedJob, or the job with instructions from a supervisor such as the operator: ``{name, namespace, uid, generation, spec,
-gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
+The file holds either a plain FederatedJob, or a job together with instructions from a supervisor such as the operator: ``{name, namespace,
+uid, generation, spec, gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
 continuations}``.
 """
 
@@ -38,7 +38,7 @@ class JobInput:
     exits: tuple[WorkerExited | WorkerGaveUp, ...] = ()
     """How each worker's last process exited, for display."""
     continuations: int = 0
-    """How often the supervisor has asked to continue the run after its end. It is read only at the start."""
+    """How many times the supervisor has asked to continue the run after it ended. It is read only at startup."""
 
 
 class _End(BaseModel):

@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import Event
 
     MakeView = Callable[[Engine, str, Path, str], WebView]
-    """Given the engine, the job's name, the run directory, and the namespace on a cluster."""
+    """Creates the live page from the engine, the job's name, the run directory, and the namespace ("" outside a cluster)."""
 
 
 EXIT_FAILED = 1
@@ -118,7 +118,7 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, str(error))
     except (UnwritableError, BucketUnavailableError) as error:
         return _refuse(options, str(error), str(EndReason.CHECKPOINT_FAILED), EXIT_FAILED)
-    except SupersededError as error:  # not to be restarted, because it would take the run back
+    except SupersededError as error:  # Another coordinator has taken over the run. Do not ask for a restart, which would take it back.
         return _refuse(options, str(error), "Superseded")
     except BucketError as error:
         return _refuse(options, str(error))
@@ -166,7 +166,7 @@ class Coordinator:
         self.storage = RunStorage(options.run_dir, options.termination_file)
         self._ticked = time.monotonic()
         self.ports: dict[str, int] = {}
-        """The ports that were bound, by option."""
+        """The ports that were bound, by the name of their option."""
         self.delivers_next = False
         """Whether the job has succeeded, and a `DeliveringCoordinator` should take over."""
 
@@ -208,7 +208,7 @@ class Coordinator:
         return given if given is not None else _DELIVERY_SECONDS if self._options.termination_file is None else 0.0
 
     def _has_only_to_deliver(self) -> bool:
-        """Return whether sites lack the final model of this job, which asks for no further training."""
+        """Return whether the run is complete, and all that remains is to deliver the final model to sites that lack it."""
         job, run_dir = self._input.job, self._options.run_dir
         if not (
             self._delivery_seconds and find_undelivered(run_dir) & {site.name for site in job.spec.workers.sites if not site.suspended}
@@ -221,7 +221,7 @@ class Coordinator:
         return False
 
     async def _build_and_serve(self) -> tuple[int, bool]:
-        """Return the exit code, and whether a signal has arrived."""
+        """Build the runtime and serve the job. Return the exit code, and whether a signal arrived."""
         options = self._options
         stopped = self._watch_signals()
         try:
@@ -237,7 +237,10 @@ class Coordinator:
             runtime.stop()
 
     def _check_run_directory(self) -> int | None:
-        """Return None if the job can run in its directory. A supervisor that has not asked to continue a run gets its end again."""
+        """Return None if the job can run in its directory, or else an exit code.
+
+        If the run has already ended, and the supervisor has not asked to continue it, report the same end again.
+        """
         job, run_dir, termination_file = self._input.job, self._options.run_dir, self.storage.termination_file
         try:
             if termination_file is None or (end := read_end(run_dir)) is None:
@@ -387,7 +390,7 @@ class Coordinator:
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
 
     def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
-        """Let the counters and the view follow the events of the run, from its start."""
+        """Replay the run's past events to the counters and the view, and subscribe both to new events."""
         if self._make_view is not None:
             self._view = self._make_view(engine, self._input.job.name, self._options.run_dir, self._namespace if self._input.uid else "")
             for event in event_log.past():

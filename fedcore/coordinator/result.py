@@ -46,7 +46,7 @@ class ResultWriter:
 
     def write(self, end: JobEnd) -> None:
         """Write the files. Errors are only logged, because the job has ended already."""
-        known_end = End(end.phase, end.reason, end.message)  # the disk may have been too full to log it
+        known_end = End(end.phase, end.reason, end.message)  # pass the end explicitly: a full disk may have kept it out of the log
         summary = summarize(read_events(self._run_dir / EVENTS), run_dir=self._run_dir, end=known_end)
         for write in (
             self._event_log.sync,
@@ -75,7 +75,7 @@ class ResultWriter:
             }
             if (
                 len(json.dumps(message)) > _TERMINATION_BYTES
-            ):  # the task chooses the metric names, and truncated JSON would look like a crash
+            ):  # metric names can be long, and the operator would take truncated JSON for a crash
                 main = {name: value for name, value in message["metrics"].items() if name == summary.get("main_metric")}
                 message |= {"metrics": main, "message": end.message[:256]}
             try:

@@ -64,9 +64,9 @@ class Runtime:
     counters : Counters
         Counters for the metrics.
     scrapes : ScrapeTracker
-        Knows whether to wait for a last scrape at the end.
+        Decides whether to wait for a last Prometheus scrape at the end.
     uid, attempt
-        Uid of the job and attempt of this coordinator, for the progress.
+        UID of the job and attempt of this coordinator, which `progress` reports.
     held : HeldSums, optional
         Where to keep masked sums, if updates are masked.
     begin_mean : callable, optional
@@ -131,7 +131,7 @@ class Runtime:
     # -- inputs ----------------------------------------------------------------------------------------------------------------------------
 
     def start(self, resumed: StoredVersion | None, initial: Upload | None) -> None:
-        """Start the job: from a checkpoint after a restart, from the job's initial weights, or without either."""
+        """Start the job from the checkpoint ``resumed`` if there is one, else from the start file ``initial``, else from scratch."""
         self._initial = initial
         if resumed is not None:
             self.aggregator.begin(resumed)
@@ -149,7 +149,7 @@ class Runtime:
         self.carry_out(effects)
 
     async def call(self, make_input: Callable[[int], msg.Input], waiting: Waiting = nullcontext) -> msg.Reply:
-        """Give the engine an input that it answers, now or later, and return the answer."""
+        """Give the engine an input that expects a reply, and wait for that reply. ``make_input`` builds the input from a new ticket."""
         self._tickets += 1
         ticket = self._tickets
         call: asyncio.Future[msg.Reply] = asyncio.get_running_loop().create_future()
@@ -170,7 +170,7 @@ class Runtime:
 
     def stop(self) -> None:
         """Wait for the checkpoint that is being written, and close all files."""
-        for task in self._tasks:  # a step of a strategy is interrupted, and that is not its failure
+        for task in self._tasks:  # cancel first, so that an interrupted step of a strategy is not reported as its failure
             task.cancel()
         for handle in (self._timer, self._following):
             if handle is not None:
@@ -186,7 +186,7 @@ class Runtime:
         return asyncio.get_running_loop().time()
 
     def _arm(self) -> None:
-        """Set the timer to the engine's next deadline. An earlier timer is kept, because it sets the next one."""
+        """Set the timer to the engine's next deadline. Keep a timer that fires earlier: its tick will set the next one."""
         deadline = None if self._broken else self.engine.next_deadline()
         if self._timer is not None:
             if deadline is not None and self._timer.when() <= deadline:
@@ -213,7 +213,7 @@ class Runtime:
             self._following = asyncio.get_running_loop().call_soon(self._follow_up)
 
     def _follow_up(self) -> None:
-        """Set the timer and pass on the events, once for all inputs that have arrived together."""
+        """Set the timer and notify the consumers of events. This runs once per iteration of the event loop, not once per input."""
         self._following = None
         self.event_log.mirror()
         try:

@@ -1,4 +1,4 @@
-"""Read the files named by options and by the job. Errors are raised as `StartupError`, with option or field, and file."""
+"""Read the files that the options and the job refer to. A failure raises `StartupError`, which names the setting and the file."""
 
 from __future__ import annotations
 
@@ -44,10 +44,9 @@ def read_token_key(path: Path | None) -> str:
 
 
 def open_initial(path: Path, spool: Path) -> Upload:
-    """Open and check the job's initial weights; those in half precision are converted in the folder ``spool``.
+    """Open and validate the job's initial weights. Half-precision tensors are converted to float32, in a copy in the folder ``spool``.
 
-    Many checkpoints are stored in bfloat16 for networks that train in float32. In half precision, small training steps would be
-    lost.
+    Many checkpoints store in bfloat16 a network that trains in float32, and small training steps would be lost in half precision.
     """
     location = "spec.task.initialWeights"
     with ExitStack() as refused:

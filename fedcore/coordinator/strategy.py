@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 
 _ORDER, _NOTES = TypeAdapter(StepOrder), TypeAdapter(RoundNotes)
 _GRACE_SECONDS = 10.0
-"""How much longer than a step's time limit the coordinator waits, so that the process can say where it hangs."""
+"""How long the coordinator waits beyond a step's time limit, so that the strategy's process can report where it hangs."""
 _CONNECT_SECONDS = 0.2
 
 
 class StrategyProcess:
-    """The connection to ``fedcore strategy``, which is started unless the path of its socket is given."""
+    """A connection to ``fedcore strategy``. It starts that process itself, unless ``path`` names the socket of a running one."""
 
     def __init__(self, entrypoint: str, path: Path | None) -> None:
         self._entrypoint, self._path = entrypoint, path
@@ -51,12 +51,12 @@ class StrategyProcess:
         self._connection = self._spawn() if path is None else None
 
     def call(self, order: StepOrder, files: Sequence[Path | memoryview]) -> tuple[dict[str, Any], list[bytearray]]:
-        """Have a step taken. If the process dies, try once more with the next one.
+        """Run one step of the strategy, and return the header and files of its answer. If the process dies, retry once with a new one.
 
         Raises
         ------
         StrategyFailedError
-            There is no answer.
+            The step timed out, or the process died twice.
         """
         limit = order.timeout_seconds + _GRACE_SECONDS
         for _ in range(2):
@@ -119,7 +119,9 @@ class StrategyProcess:
 
 
 class StrategyAggregator(Aggregator):
-    """Stores what the strategy makes of each aggregate. Its state is stored like that of a server optimizer.
+    """Passes each aggregate to the strategy, and stores the result as the next version.
+
+    The strategy's state is checkpointed in the same way as a server optimizer's.
 
     Parameters
     ----------
@@ -134,7 +136,7 @@ class StrategyAggregator(Aggregator):
         super().__init__(*arguments)
         self._process, self._results = process, results
         self._aggregate = io.BytesIO()
-        """Reused in each round, because fresh memory is slow."""
+        """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is slow."""
 
     def shut(self) -> None:
         """End the strategy's process, and stop the threads."""
@@ -171,7 +173,7 @@ class StrategyAggregator(Aggregator):
         head, given = self._process.call(replace(_ORDER.validate_python(state[ORDER]), round=version), files)
         if "error" in head:
             raise StrategyFailedError(str(head["error"]))
-        try:  # the process runs user code, and must not be able to write anything else
+        try:  # validate the answer: it comes from user code, which must not write arbitrary files
             notes, (model, own, *contents) = _NOTES.validate_python(head["notes"]), (memoryview(body) for body in given)
             results = dict(zip(head["results"], contents, strict=True))
             checked = check_file(memory_reader(model), model.nbytes, any_values=True)
@@ -182,14 +184,14 @@ class StrategyAggregator(Aggregator):
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
         if request is not None and notes.needs_all:
             self._check_exact(request)
-        for name, content in results.items():  # before the checkpoint, after which the step is not repeated
+        for name, content in results.items():  # write them before the checkpoint: after it, a restart does not repeat the step
             self._results.mkdir(exist_ok=True)
             write_atomically(self._results / name, content)
         if results:
             sync_directory(self._results)
 
         def write_body(write: Write, write_state: Write) -> Checked:
-            for start in range(0, model.nbytes, PIECE_BYTES):  # so that the disk works meanwhile
+            for start in range(0, model.nbytes, PIECE_BYTES):  # write in pieces, so that syncing overlaps with writing
                 write(model[start : start + PIECE_BYTES])
             write_state(own)
             return checked

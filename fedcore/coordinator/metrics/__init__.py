@@ -1,1 +1,4 @@
-"""The coordinator's Prometheus metrics."""
+"""The coordinator's Prometheus metrics.
+
+`catalogue` lists them. `counters` derives values from events, `gauges` reads them from the engine, and `exposition` serves ``/metrics``.
+"""

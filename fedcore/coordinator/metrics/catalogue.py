@@ -7,7 +7,7 @@ from fedcore.protocol.methods import METHOD_LABELS, RPC_CODES
 from fedcore.protocol.reasons import EndReason, Outcome, Phase, Rejection, Result
 
 _ENDS = tuple(str(reason) for reason in EndReason if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED})
-"""The other two reasons are given by a supervisor."""
+"""The end reasons that a coordinator can report. The two that are left out come only from its supervisor."""
 _PHASES = tuple(str(phase) for phase in Phase if phase is not Phase.INTERRUPTED)
 _CLOSED = (str(Outcome.FULL), str(Outcome.QUORUM))
 _RESULTS = tuple(str(result) for result in Result)

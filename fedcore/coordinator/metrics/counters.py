@@ -53,7 +53,7 @@ class Increment(NamedTuple):
 
 @dataclass(slots=True)
 class WorkerHistory:
-    """Values of one worker; None if unknown."""
+    """What the events say about one worker. A field is None until it is known."""
 
     round_trip_s: float | None = None
     """Last round trip, whatever the result of the update."""
@@ -199,7 +199,7 @@ class MetricsState:
 
 
 READ_COUNTERS = {m.PAYLOAD, m.TRACKER_ERRORS}
-"""Counters that are kept elsewhere, and read with the gauges."""
+"""Counters whose values are not derived from events. They are read at each scrape, like gauges."""
 
 
 class Counters:

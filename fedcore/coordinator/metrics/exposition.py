@@ -117,7 +117,7 @@ def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:
 
 
 class _Snapshot(Collector):
-    """Values that were read at one time, together with counters."""
+    """A collector of values that were read at a single moment, plus the live counters in ``beside``."""
 
     def __init__(
         self, known: Sequence[MetricDefinition], series: list[Series], job: dict[str, str], *, beside: Collector | None = None

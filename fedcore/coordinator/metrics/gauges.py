@@ -1,4 +1,4 @@
-"""Values of the gauges at a scrape, and the selection of workers that have series of their own."""
+"""Read the gauges for a scrape, and choose which workers get per-worker series."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _SELECTED = 50
 
 @dataclass(frozen=True, slots=True)
 class WorkerReading:
-    """Values of a registered worker; None if unknown."""
+    """One worker's values at a scrape. A field is None until it is known."""
 
     name: str
     live: bool
@@ -88,7 +88,7 @@ _MAX_NAME_CHARS = 64
 
 
 def job_series(engine: Driver, history: MetricsState, *, resumes: int) -> Iterator[Series]:
-    """Yield the series of the job. A value that is not known yet has none."""
+    """Yield the job-level series. Values that are not known yet are omitted."""
     yield from _state(engine, history)
     yield from _quorum(engine, history)
     yield from _last_round(history)
@@ -177,7 +177,7 @@ def _as_labels(names: Iterable[str]) -> list[str]:
 
 
 def read_workers(engine: Driver, history: MetricsState, now: float, unix_now: float) -> tuple[list[WorkerReading], list[Series]]:
-    """Return the workers that may have series of their own, one for each name, and the number of workers in each state."""
+    """Return the candidates for per-worker series, one for each name, and the series that count the workers in each state."""
     training, evaluators = _training(engine), range(engine.spec.workers.trainers, engine.spec.workers.replicas)
     counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
     readings: dict[str, WorkerReading] = {}

@@ -55,7 +55,8 @@ class ScrapeTracker:
     def answered(self, *, final: bool, spare_seconds: float = math.inf) -> None:
         """Record the end of a scrape, and whether it included the final values.
 
-        A response that was only just in time may have arrived too late, so it takes several of them to end the wait.
+        A response that barely met Prometheus's timeout may still have arrived too late. So the wait ends only when the spare time of the
+        final scrapes adds up to a safe margin.
         """
         if final:
             self._spare_seconds += spare_seconds

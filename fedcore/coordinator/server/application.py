@@ -45,7 +45,7 @@ Route: TypeAlias = Callable[[PageRequest], Awaitable[HttpPage]]
 """Handles a GET. Runs in the event loop's thread."""
 Routes: TypeAlias = Mapping[str, Route]
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
-"""The application enters this context while it waits for a result. It cancels the call if the client disconnects."""
+"""A context that the application enters while it waits for a result. Inside it, the call is cancelled if the client disconnects."""
 
 
 class WebView(Protocol):
@@ -70,7 +70,7 @@ class UploadRefusal:
     reply: UploadReply
     retry_after_seconds: int | None = None
     offset: int | None = None
-    """Set if the request should have continued from this byte."""
+    """Set if the request resumed at the wrong offset: the byte from which it should have continued."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,13 +122,13 @@ class Application(Protocol):
         """Keep a resumable upload whose request has ended before its last byte."""
 
     def upload_offset(self, session: str, round_number: int, digest: str) -> int:
-        """Return how many bytes of this upload have been kept."""
+        """Return how many bytes of a paused upload have been received, which is the offset at which it resumes."""
 
     async def finish_upload(self, incoming: IncomingUpload, sum64: str) -> tuple[int, UploadReply]:
         """Return the status and response for an upload whose body is complete and has this checksum."""
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting) -> NextReply:
-        """Return the next task of a worker whose update was accepted, if there is one in time, and count the weights attached to it."""
+        """Wait briefly for the next task of a worker whose update was accepted. Count any attached weights as sent."""
 
     def discard_upload(self, incoming: IncomingUpload) -> UploadRefusal | None:
         """Discard an upload. Return the response if its ``write`` has raised `BodyRefusedError`."""
@@ -137,7 +137,7 @@ class Application(Protocol):
         """Return the file of a global model, or of its delta from the previous one. The session exists."""
 
     def authenticate(self, session: str) -> str:
-        """Return the slot of the worker with this session, or an empty string. Transfers are limited per slot."""
+        """Return a stable name for the worker with this session, or "" if the session is unknown. Transfers are limited per name."""
 
     def check_token(self, token: str) -> bool:
         """Return whether this is a valid worker token, in constant time."""

@@ -243,7 +243,7 @@ class ClientConnection:
             self.sock.close()
 
     def _end_stream(self) -> None:
-        """Send the end of a TLS stream, if that is possible at once. Not after `abort`, because a thread may still use the socket."""
+        """Send TLS close_notify if that does not block. Do nothing after `abort`, because a thread may still be using the socket."""
         if isinstance(self.sock, ssl.SSLSocket) and not self._ended:
             self._ended = True
             with contextlib.suppress(OSError, ValueError):

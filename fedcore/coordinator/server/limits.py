@@ -31,7 +31,7 @@ class MinimumRate:
     grace_seconds: float = 10.0
 
     def deadline(self, started: float, moved: int) -> float:
-        """Return the time by which the next byte must be transferred, on the clock of ``started``."""
+        """Return the deadline for the next byte of a transfer that began at ``started`` and has moved ``moved`` bytes so far."""
         return started + self.grace_seconds + moved / self.bytes_per_second
 
 
@@ -46,7 +46,7 @@ class Limits:
     idle_seconds: float = 300.0
     """Idle timeout between requests for authenticated clients. Other clients get ``head_seconds``."""
     early_bytes: int = 64 * 1024
-    """Bytes of a call within which its credential must appear."""
+    """A call's credential must appear within this many bytes."""
     anonymous_bytes: int = 32 * 2**20
     """Memory for all calls whose credential has not been seen yet."""
     rpc_bytes: int = 2**20
@@ -54,7 +54,9 @@ class Limits:
     inline_bytes: int = INLINE_LIMIT_BYTES
     """Maximum size of a model in a call or response, before base64 encoding."""
     inline_slots: int = 2
-    """Concurrent calls with weights as base64, and as many responses. Each takes several times the memory of the model."""
+    """Maximum number of concurrent calls that carry weights as base64, and likewise of responses. Each takes several times the model's size
+    in memory.
+    """
     upload_slots: int = 8
     """Concurrent uploads, each in a thread. More threads than cores gain nothing on a fast network; a waiting upload takes no memory."""
     download_slots: int = 8
@@ -106,7 +108,7 @@ class FairSemaphore:
         self._queue_seconds = queue_seconds
         self._holding: set[str] = set()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
-        """Waiters by worker, in round-robin order. While a slot is free, only workers that already hold one wait."""
+        """Waiting requests by worker, in round-robin order. While a slot is free, only workers that already hold one have to wait."""
 
     @property
     def full(self) -> bool:

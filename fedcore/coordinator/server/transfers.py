@@ -53,9 +53,9 @@ if TYPE_CHECKING:
 
 
 ReadPiece: TypeAlias = "Callable[[int, int], memoryview]"
-"""``read(offset, size)`` returns up to ``size`` bytes of a file, none at its end. They are valid until the thread's next call."""
+"""``read(offset, size)`` returns up to ``size`` bytes of a file, or none at its end. The view is valid until the thread's next call."""
 _TIMED_OUT = (BlockingIOError, TimeoutError)
-"""Errors of a socket after `_WAIT_SECONDS`, without and with TLS."""
+"""What a socket raises when `_WAIT_SECONDS` have passed: a plain socket the first, a TLS socket the second."""
 _WAIT_SECONDS = 0.5
 """How long a call on a socket may block before the transfer's rate is checked."""
 _WAIT_TIMEVAL = struct.pack("@ll", 0, int(_WAIT_SECONDS * 1e6))
@@ -119,7 +119,7 @@ class _BodySink:
         self.incoming.write(piece)
 
     def salvage(self, piece: memoryview) -> None:
-        """Store the last bytes before an interruption, if the upload can continue after them."""
+        """Store the bytes that arrived just before an interruption, if the upload can be resumed."""
         if self.resumable:
             self.incoming.write(piece)
 
@@ -147,7 +147,7 @@ def _receive_body(sock: socket.socket, first: bytes, length: int, sink: _BodySin
     IncompleteBodyError, StalledError
         The client has disconnected, or sends too slowly.
     BodyRefusedError
-        The upload does not need the rest.
+        The upload is invalid, or cannot be stored.
     """
     buffer = _buffer()
     monitor = _RateMonitor(heard, pace)
@@ -286,7 +286,7 @@ class ModelCache:
 
     def __init__(self) -> None:
         self._version = (-1, 0)
-        """The model's version and file time. A relay may write the same version twice."""
+        """Version and modification time of the cached model. The version alone is not enough: a relay may write the same one twice."""
         self._memory = bytearray()
         self._loaded: list[bool] = []
         """Whether each piece has been read from disk."""
@@ -331,7 +331,7 @@ class ModelCache:
 
 T = TypeVar("T")
 _parse_next = functools.lru_cache(maxsize=16)(NextRequest.parse)
-"""Workers send the same few values."""
+"""Cached, because workers send the same few values."""
 _JSON = "application/json"
 _BINARY = "application/octet-stream"
 _RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
@@ -352,7 +352,7 @@ class TransferEndpoint:
         self._downloads = FairSemaphore(limits.download_slots, limits.queue_seconds)
         self._uploading: dict[str, ClientConnection] = {}
         self._receiving: dict[str, asyncio.Event] = {}
-        """By worker: set when the request that holds its slot has ended."""
+        """For each worker, an event that is set when its current upload request ends."""
         self._cache = ModelCache()
 
     async def upload(self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str) -> None:
@@ -372,7 +372,7 @@ class TransferEndpoint:
             return
         asked = head.headers.get(NEXT_HEADER.lower())
         if reply.result == "accepted" and asked is not None:  # a long poll, which has no slot and is not timed
-            await _keep_in_step()
+            await _yield_to_other_requests()
             reply = reply.model_copy(update=vars(await self._app.next_task(session, _parse_next(asked), connection.watched)))
         content_type = _BINARY if reply.attached else _JSON
         await connection.answer(status, content_type, reply.to_body(), keep_alive=head.keep_alive, pace=self._limits.pace)
@@ -380,7 +380,8 @@ class TransferEndpoint:
     async def offset(self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str) -> None:
         """Tell a worker where its upload continues. Raises the same errors as `upload`.
 
-        After a link has failed, this end may still wait for the rest of a request. That request is ended first, so the offset is final.
+        After a network failure, the server may still be waiting for the rest of an earlier request. That request is aborted first, so that
+        the offset cannot change afterwards.
         """
         session, worker = self._session(connection, head)
         if head.length:
@@ -419,7 +420,7 @@ class TransferEndpoint:
     async def _upload(
         self, connection: ClientConnection, head: RequestHead, round_number: int, digest: str
     ) -> tuple[int, UploadReply, str]:
-        """Return status, reply and session. With 204 the upload is incomplete, and the reply has only its bytes so far."""
+        """Return the status, the reply and the session. Status 204 means that the upload is incomplete; ``reply.bytes`` is its offset."""
         session, worker = self._session(connection, head)
         length = head.body_length()
         offset, total = (head.byte_count(OFFSET_HEADER), head.byte_count(LENGTH_HEADER)) if digest else (0, length)
@@ -431,7 +432,7 @@ class TransferEndpoint:
             raise HttpError(400, "the header Fedcore-Base is missing: the ID of the global model that the update was trained from")
         report, sum64, compression = (head.headers.get(name.lower(), "") for name in (REPORT_HEADER, SUM64_HEADER, COMPRESSION_HEADER))
         headers = UploadHeaders(report, sum64, compression, digest, offset)
-        async with self._only(worker, connection):
+        async with self._exclusive_slot(worker, connection):
             incoming = await self._app.begin_upload(session, round_number, base, total, headers)
             if isinstance(incoming, UploadRefusal):
                 _refuse(incoming)
@@ -444,8 +445,8 @@ class TransferEndpoint:
         return status, reply, session
 
     @contextlib.asynccontextmanager
-    async def _only(self, worker: str, connection: ClientConnection) -> AsyncIterator[None]:
-        """Hold a slot. Abort an earlier upload from the same worker, which has abandoned it or is trying to use more than one slot."""
+    async def _exclusive_slot(self, worker: str, connection: ClientConnection) -> AsyncIterator[None]:
+        """Hold an upload slot. First abort any earlier upload from this worker, which has abandoned it or is trying to take two slots."""
         older = self._uploading.get(worker)
         if older is not None:
             older.abort()
@@ -499,7 +500,7 @@ class TransferEndpoint:
         clock = asyncio.get_running_loop().time
         started = heard = clock()
         body, filled = sink.incoming.room(length) or memoryview(bytearray(length)), 0
-        await _keep_in_step()
+        await _yield_to_other_requests()
         try:
             while filled < length:
                 count = await connection.read_into(body[filled:], self._limits.pace.deadline(started, filled))
@@ -513,7 +514,7 @@ class TransferEndpoint:
             sink.salvage(body[:filled])
             raise
         sink.write(body)
-        await _keep_in_step()
+        await _yield_to_other_requests()
 
     async def _get(self, connection: ClientConnection, head: RequestHead, version: int) -> int:
         session, worker = self._session(connection, head)
@@ -553,9 +554,8 @@ class TransferEndpoint:
             await connection.send(head_bytes + os.pread(file, length, start), self._limits.pace)
         else:
             loop = asyncio.get_running_loop()
-            cached = (
-                None if head.path.endswith(STEP_SUFFIX) else self._cache.reader(version, file, size)
-            )  # the cache holds only one file per version
+            # Deltas bypass the cache, which holds only one file per version.
+            cached = None if head.path.endswith(STEP_SUFFIX) else self._cache.reader(version, file, size)
             await loop.run_in_executor(
                 self._pool,
                 _send_file,
@@ -581,11 +581,11 @@ class TransferEndpoint:
         return session, worker
 
 
-async def _keep_in_step() -> None:
-    """Let the other requests that have arrived get this far too.
+async def _yield_to_other_requests() -> None:
+    """Yield to the event loop, so that concurrent requests reach the same step before this one continues.
 
-    Small uploads arrive together, and their time goes into running code that is not in the processor's caches. Taking them through each
-    step together saves a tenth of it.
+    Small uploads arrive in bursts, and their cost is dominated by instruction cache misses. Running each step for all of them in turn saves
+    about a tenth of the time.
     """
     await asyncio.sleep(0)
 

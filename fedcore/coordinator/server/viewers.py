@@ -60,8 +60,8 @@ class Viewers:
 def is_local(request: PageRequest) -> bool:
     """Return whether a request comes from this machine and from a local page.
 
-    A website could point its own name at this machine and read the page in a visitor's browser (DNS rebinding). The ``Host`` header exposes
-    that.
+    A website could point its own domain at this machine, and read the page through a visitor's browser (DNS rebinding). Checking the
+    ``Host`` header prevents that.
     """
     try:
         name = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""

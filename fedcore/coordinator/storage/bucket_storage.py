@@ -1,7 +1,7 @@
 """Keeps a run in object storage (``spec.coordinator.checkpoint.url``).
 
-Workers learn of a global model, of a masked sum and of the end of the job only after it is committed to the bucket, together with all
-events and privacy charges so far. If a commit fails, the coordinator exits without ending the job, as if it had crashed before.
+Workers learn of a new global model, a masked sum or the end of the job only after it has been committed to the bucket, together with all
+events and privacy charges so far. If a commit fails, the coordinator exits without ending the job, as if it had crashed just before.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from fedcore.tensors.validation import Checked
 
 EVENTS_SECONDS = 30.0
-"""How often events are committed between checkpoints. That is also when an idle coordinator notices its successor."""
+"""Interval at which events are committed between checkpoints. These commits are also how an idle coordinator learns that another one has
+taken over.
+"""
 
 
 class BucketStorage(RunStorage):
@@ -88,8 +90,8 @@ class BucketStorage(RunStorage):
         committed: asyncio.Future[None] = self._loop.create_future()
 
         async def end() -> None:
-            with suppress(BucketError):  # `watch` returns
-                if self._started or not self._copy.manifest.published:  # an end that is only repeated changes nothing
+            with suppress(BucketError):  # `watch` reports the failure
+                if self._started or not self._copy.manifest.published:  # nothing to commit if this process only repeats an earlier end
                     await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)
                 await asyncio.to_thread(self._publish)
@@ -127,7 +129,7 @@ class BucketStorage(RunStorage):
             self._copy.commit(STORED, uid=self._given.uid, earlier_continuations=self.earlier_continuations)
 
     def _commit_events(self) -> None:
-        """Commit the logs. Nothing waits for that, so an outage that is over before the next checkpoint does no harm."""
+        """Commit the logs. Nothing depends on this commit, so an outage is only logged: it may be over before the next checkpoint."""
         with suppress(BucketError), self._committing():
             try:
                 self._copy.commit(())
@@ -148,7 +150,7 @@ class BucketStorage(RunStorage):
 
     @contextmanager
     def _committing(self) -> Iterator[None]:
-        """Let `watch` return if a commit fails, and refuse all later ones. Any thread may use this."""
+        """Guard a commit: if it fails, wake `watch`, and refuse all later commits. This is safe to use from any thread."""
         if self._error is not None:
             raise self._error
         try:

@@ -7,7 +7,7 @@ complete version; what a crash leaves behind is removed at the next start. Each 
 ``versions/damaged/``. If there are versions but none is readable, or a newer FedCore wrote one, nothing is changed and the coordinator does
 not start.
 
-A version that the state lists as ``retained``, such as the best one, gets a second link in ``versions/retained/``, which outlives it.
+A version that the state lists as ``retained``, such as the best one, gets a hard link in ``versions/retained/``, so it survives pruning.
 
 The oldest checkpoint file is reused for the next one, unless another process has it open or it has another hard link. Its pages are
 already allocated, and allocating new ones takes as long as computing the mean.
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"
-"""Writes a version with the first function and, if the algorithm keeps one, its state with the second; returns the version's tensors."""
+"""A function that takes two writers, one for the model and one for the algorithm's state, if any. It returns the model's checked layout."""
 
 _SCHEMA = 3
 """Since schema 3, the JSON file has a checksum of its own."""
@@ -104,10 +104,10 @@ class CheckpointStore:
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
         self._checksums: dict[str, str] = {}
-        """By version: those of the newest checkpoint's weights, and of the ones that it retains."""
+        """Checksums of the newest checkpoint's weights and of the versions that it retains, by version."""
         self._newest = -1
         self.damage: list[Damage] = []
-        """What `newest` has found."""
+        """The damaged versions that `newest` has found."""
         self.waited_s = 0.0
         """Seconds spent waiting for the disk since the start."""
         folder.mkdir(parents=True, exist_ok=True)
@@ -121,7 +121,7 @@ class CheckpointStore:
         return self._folder / f"{version:06d}.safetensors"
 
     def find(self, version: int) -> Path:
-        """Return the path from which to read a version's weights. A retained one may have lost its own."""
+        """Return the path from which to read a version's weights. For a retained version, that is its link in ``retained/``."""
         return self._retained_path(version) if version in self._retained else self.path(version)
 
     def _retained_path(self, version: int) -> Path:
@@ -199,7 +199,7 @@ class CheckpointStore:
         state : mapping
             State of the job, for the JSON file; ``base`` and ``size_bytes`` are added.
         sync_also : sequence of callable
-            Sync other files that must be on disk before the version counts. They run in threads, at the same time as the version's syncs.
+            Functions that sync other files that must be on disk before this version is committed. They run in parallel with its syncs.
 
         Raises
         ------
@@ -258,7 +258,7 @@ class CheckpointStore:
         state_part.rename(path.with_suffix(".json"))
         self._sync_folder()
         self._prune(version)
-        if retained != self._retained:  # a crash may damage this checkpoint, so those of the previous one are kept too
+        if retained != self._retained:  # keep the previous checkpoint's retained versions too, in case a restart has to fall back to it
             self._remove_retained(lambda number: number not in retained | self._retained)
         self._retained, self._checksums = retained, checksums | {str(version): full["base"]}
         return StoredVersion(version, path, full["base"], weights.size_bytes, checked, full, optimizer)
@@ -303,7 +303,7 @@ class CheckpointStore:
         return StoredVersion(number, path, state["base"], state["size_bytes"], checked, state, optimizer)
 
     def _remove_unfinished(self, version: int) -> None:
-        """Free the space: the job's last events and its summary still have to be written, even if the disk is full."""
+        """Delete a partly written version, so that the job's last events and its summary fit even on a full disk."""
         name = f"{version:06d}"
         pattern = f"{name}.*.tmp" if (self._folder / f"{name}.json").exists() else f"{name}.*"
         for unfinished in (self._spare, *self._folder.glob(pattern)):
@@ -396,7 +396,7 @@ class _SyncedFile:
 
 
 def wait_all(futures: Iterable[Future[Any]]) -> None:
-    """Wait for all of them, even if one fails, then raise the first error."""
+    """Wait for all futures, even if one fails, and then raise the first error."""
     errors = [error for future in futures if (error := future.exception()) is not None]
     if errors:
         raise errors[0]

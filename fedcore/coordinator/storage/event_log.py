@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 _NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
-"""Events that come once per worker and round, or repeat another one: they are written to the file, but not to stderr."""
+"""Events that go to the file but not to stderr, because they occur for every worker in every round, or duplicate another event."""
 _MIN_JUMP_SECONDS = 10.0
 
 
@@ -89,9 +89,10 @@ class EventLog:
     def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None, more: bool = False) -> Event:
         """Append an event and return it with its time and number.
 
-        ``resume`` and ``time`` are given only for events that the previous coordinator could not write because of a crash. With
-        ``more``, the line is mirrored by the next `mirror`, so that the supervisor wakes once for several, and the events that come once
-        per worker and round wait for the next `follow`.
+        ``resume`` and ``time`` are given only for events that the previous coordinator could not write before it crashed.
+
+        ``more`` says that further events follow, and defers work until the caller calls `mirror` and `follow`. The supervisor then wakes
+        once for several lines, and routine per-worker events reach the tables and watchers in one batch.
 
         Raises
         ------
@@ -207,11 +208,11 @@ def _remove_incomplete_line(path: Path) -> None:
 
 
 _MIN_LOST_SECONDS = 0.001
-"""Returned if the quorum was lost in the last event, because 0 means that it is met."""
+"""Lower bound for the time without a quorum, because 0 would mean that the quorum is met."""
 
 
 def running_times(past: Iterable[Event]) -> tuple[float, float]:
-    """Return how many seconds the job has run since it was started or continued, and for how many it has lacked a quorum by now.
+    """Return the job's running time since it was started or continued, and how long it has currently been without a quorum, in seconds.
 
     The time between two coordinators does not count.
     """
@@ -236,8 +237,9 @@ def last_size(log: EventLog) -> dict[str, int]:
 def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
     """Append the events that are missing because the coordinator crashed right after it had written a version.
 
-    The version's state contains them. They get the time of the last event, so that the interruption does not count as running time. If
-    the round had closed before, but that version was damaged, only events since its last opening count as logged.
+    The checkpoint contains these events. They get the time of the last logged event, so that the interruption does not count as running
+    time. A round may have closed more than once, if its first checkpoint was damaged, so only events since its last opening count as
+    already logged.
     """
     opened_at = None
     logged: set[tuple[object, ...]] = set()

@@ -48,7 +48,7 @@ class HeldSums:
         sync_directory(self._state.parent)
 
     def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
-        """Return the state of the sum of this round, if there is one since the last rollback that members of this format can unmask.
+        """Return the stored sum of this round, or None if there is none, or if it predates the last rollback or has another format.
 
         Raises
         ------

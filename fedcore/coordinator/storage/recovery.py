@@ -23,13 +23,13 @@ class Recovery(NamedTuple):
     """What a coordinator starts with, besides its checkpoint."""
 
     events: list[Event]
-    """Reports of damage, which have yet to be logged."""
+    """Events that report damage or a rollback. The caller logs them."""
     rollbacks: int
     """How often the run has been rolled back, including now."""
     evaluations: list[VersionEvaluated]
-    """Those of the checkpoint's global model."""
+    """The logged evaluations of the checkpoint's global model."""
     held: HeldSum | None
-    """The masked sum of the next round."""
+    """The stored masked sum of the round after the checkpoint, if any."""
 
 
 def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:

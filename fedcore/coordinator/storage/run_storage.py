@@ -21,7 +21,7 @@ class RunStorage:
     termination_file : Path or None
         Where to write the termination message of a run that has ended.
     earlier_continuations : int
-        To be added to the supervisor's count of continuations, if the run had another supervisor before.
+        How many times earlier supervisors continued the run. The current supervisor's count is added to this.
     """
 
     def __init__(self, run_dir: Path, termination_file: Path | None) -> None:
@@ -41,14 +41,14 @@ class RunStorage:
         return HeldSums(self._run_dir / SUM)
 
     def commit_start(self) -> None:
-        """Make what the start has changed durable, before workers are served."""
+        """Make the changes from startup durable, before any worker is served."""
 
     def commit_end(self) -> asyncio.Future[None] | None:
-        """Start to make the end of the run durable. If that takes time, return a future, which never resolves if it fails."""
+        """Start making the end of the run durable. Return None if it already is, or else a future, which never resolves on failure."""
         return None
 
     async def watch(self) -> None:
-        """Run until it is cancelled, or until the run cannot be stored anymore."""
+        """Run in the background, and return only if the run can no longer be stored."""
         await asyncio.Event().wait()
 
     async def wait_for_results(self) -> None:
@@ -58,4 +58,4 @@ class RunStorage:
         """Stop waiting for a store that does not answer, because the process is about to exit."""
 
     def close(self) -> None:
-        """Store the last events, when nothing writes to the run directory anymore. Raise the error that has ended `watch`."""
+        """Store the last events. Call this after the last write to the run directory. If `watch` has returned, raise the cause."""

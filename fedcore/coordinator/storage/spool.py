@@ -1,7 +1,8 @@
-"""Updates between their arrival and their aggregation: in memory up to a fixed budget, and otherwise in one file each.
+"""Hold updates from arrival to aggregation: in memory up to a fixed budget, and beyond that in one file each.
 
-A body in memory is received where it is aggregated from, which saves two copies. Files are reused, because creating and deleting one for
-each upload costs as much as the round itself. Uploads are never synced to disk: after a crash the round collects its updates again.
+A body in memory is received directly into the buffer from which it is aggregated, which saves two copies. Files are reused, because
+creating and deleting one per upload costs as much as the rest of the round. Uploads are never synced to disk: after a crash the round
+collects its updates again.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class SpoolFile:
 
     @property
     def memory(self) -> None:
-        """Return None: the bytes have to be read."""
+        """None, because the body is not in memory. Use `readinto_at`."""
         return
 
     def map(self) -> memoryview:
@@ -50,7 +51,7 @@ class SpoolFile:
         return memoryview(mmap.mmap(self.descriptor, self.position))
 
     def room(self, size: int) -> None:  # noqa: ARG002 - same signature as in SpoolMemory
-        """Return None: the bytes have to be received elsewhere."""
+        """Return None: a file has no buffer to receive into, so the caller uses its own."""
         return
 
     def write(self, piece: memoryview) -> None:
@@ -104,7 +105,7 @@ Spooled: TypeAlias = SpoolFile | SpoolMemory
 
 
 class UploadIdentity(NamedTuple):
-    """What a request has to repeat to resume an upload."""
+    """Identifies a resumable upload. A request must match in every field to resume it."""
 
     worker: str
     round: int
@@ -146,7 +147,7 @@ class IncomingUpload:
     offset : int
         Bytes that arrived before the current request.
     problem : Rejected, OSError or None
-        Why the rest of the body is not needed.
+        Why the upload was refused, if it was.
     """
 
     def __init__(
@@ -180,7 +181,7 @@ class IncomingUpload:
         self._validator = codec.validator(base, size_bytes, max_norm, any_length=any_length)
 
     def room(self, size: int) -> memoryview | None:
-        """Return memory in which to receive the next ``size`` bytes, or None if any will do."""
+        """Return a buffer for the next ``size`` bytes that saves a copy, or None if the caller has to use its own."""
         return self.file.room(size) if self._decoder is None else None
 
     def write(self, piece: memoryview) -> None:
@@ -249,7 +250,7 @@ class Spool:
         self._free: list[SpoolFile] = []
         self._made = 0
         self._free_memory: dict[int, list[SpoolMemory]] = {}
-        """By capacity. The updates of a model have the same size, or two or three sizes."""
+        """Free buffers, by capacity. A job's updates come in only two or three sizes at most."""
         self._memory_left = memory_bytes
 
     def take(self, size_bytes: int) -> Spooled:
@@ -346,7 +347,7 @@ class PendingUploads:
             self.spool.give_back(held.file)
 
     def keep(self, is_current: Callable[[str], object]) -> None:
-        """Drop the uploads of all sessions but those that are current."""
+        """Drop the uploads of the sessions for which ``is_current`` is false."""
         for session in [session for session in self._by_session if not is_current(session)]:
             self.drop(session)
 
@@ -357,7 +358,7 @@ class PendingUploads:
 
 
 class PartialUploads:
-    """Resumable uploads that lack some of their bytes, at most one for each worker.
+    """Incomplete resumable uploads, at most one for each worker.
 
     An upload keeps the state of its decoder, checks and digest while it is paused, so no byte is read twice.
     """
@@ -366,7 +367,7 @@ class PartialUploads:
         self._spool = spool
         self._paused: dict[str, IncomingUpload] = {}
         self._receiving: set[IncomingUpload] = set()
-        """Those that a request is adding to, and whose round has not closed meanwhile."""
+        """The uploads that a request is currently writing to, except those whose round has closed meanwhile."""
 
     def find(self, worker: str, round_number: int, digest: str) -> IncomingUpload | None:
         """Return a worker's paused upload if it is for this round and has this digest."""
