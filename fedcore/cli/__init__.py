@@ -1,4 +1,8 @@
-"""The ``fedcore`` command-line interface."""
+"""The ``fedcore`` command-line interface.
+
+`main` declares the commands. Most of them are implemented in a module of the same name, which is imported only when the command runs.
+``templates/`` has the projects of ``fedcore init``, and `fedjob` is the kubectl plugin.
+"""
 
 import sys
 

@@ -1,1 +1,4 @@
-"""Encodings of an update on its way from a client to the coordinator."""
+"""Codecs: how an update is encoded on its way from a client to the coordinator, for example with quantization.
+
+Read `codec`, the interface, first. `registry` lists the codecs that a job can select.
+"""

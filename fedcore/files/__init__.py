@@ -1,1 +1,5 @@
-"""Durable writes, locks, change detection, the files of a project, and the base model for hand-written YAML files."""
+"""File helpers that several packages share. The modules are independent of each other.
+
+`sync` writes files atomically and durably, `lock` locks them, `checksums` detects damage, and `fingerprint` detects changes. `project`
+lists the files of a user's project, and `strict_model` is the base model for hand-written YAML.
+"""

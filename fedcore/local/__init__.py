@@ -1,1 +1,4 @@
-"""A job on this machine: a coordinator and its workers as processes on loopback, supervised by the operator's own restart policy."""
+"""Run a job on this machine (``fedcore run``), with the coordinator and each worker in a process of its own.
+
+The processes talk over loopback, and are restarted by the same policy as pods on a cluster. Read `runner` first.
+"""

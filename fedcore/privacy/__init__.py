@@ -1,5 +1,6 @@
-"""Differential privacy: what training costs (`accounting`), and what a dataset has spent (`ledger`).
+"""Differential privacy for the records or patients of each site, with DP-SGD. See docs/differential-privacy.md.
 
-The steps themselves are in `fedcore.tasks.private_steps`, their noise in `noise`, and the noisy validation metrics in `metrics`; `budget`
-joins them. See docs/differential-privacy.md. `client_level` protects whole clients instead of records.
+Read `budget` first: it is the worker's side, and ties the rest together. `accounting` computes epsilon, `ledger` records what a dataset has
+spent, `noise` is the Gaussian mechanism, and `metrics` makes validation metrics private. The training steps are in
+`fedcore.tasks.private_steps`, and the coordinator's side is `rounds`. The subpackage `client_level` protects whole clients instead.
 """

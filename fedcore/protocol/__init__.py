@@ -1,1 +1,5 @@
-"""What coordinator and workers agree on: messages, XML-RPC, reasons, events and seeds. It imports no other FedCore package."""
+"""The vocabulary that the coordinator and the workers share: messages, events, end reasons and seeds.
+
+Read `messages` first, together with docs/protocol.md. `events` defines the lines of a run's events.jsonl. This package imports no other
+FedCore package.
+"""

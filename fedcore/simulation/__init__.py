@@ -1,1 +1,5 @@
-"""Simulation: a few worker processes train many clients in turn. See docs/simulation.md."""
+"""Simulation: a few worker processes train many clients, one after another or in batches. See docs/simulation.md.
+
+Read `runner` first: it trains the clients of one process, and uploads the exact sum of their updates. `assignment` distributes the clients
+over the processes, and `rounds` is the coordinator's side.
+"""

@@ -1,7 +1,8 @@
-"""A worker: trains on its own data and sends weights, sample counts and metrics to the coordinator.
+"""The worker process: it trains on its own data, and sends weights, sample counts and metrics to the coordinator.
 
-One update passes these modules: `worker` registers and asks for tasks; `session` makes the calls, with retries, and `client` sends them;
-`task_runner` runs the user's task on the downloaded `weights`, while `heartbeat` keeps the worker alive for the coordinator.
+Read `worker` first: its loop registers, asks for a task, has `fedcore.client` carry it out, and delivers the result. `session` makes the
+calls, with retries, and `heartbeat` reports progress while the task runs. `assembly` selects the parts that a job needs, and `main` wraps
+it all in a process.
 """
 
 from fedcore.client.options import WorkerOptions

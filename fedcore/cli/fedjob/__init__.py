@@ -1,1 +1,4 @@
-"""``kubectl fedjob``: watch, explain and fetch the logs and reports of a FederatedJob on a cluster. The entry point is `main`."""
+"""``kubectl fedjob``: submit, watch and debug a FederatedJob on a cluster, and fetch its results.
+
+`main` declares the commands. They reach the cluster through `kubectl`, and most of them work on a `snapshot` of a job and its pods.
+"""

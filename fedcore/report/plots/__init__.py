@@ -1,4 +1,7 @@
-"""Draw the plots of a run as PNG and SVG. Requires matplotlib (the extra ``report``)."""
+"""Draw the plots of a run as PNG and SVG. Requires matplotlib (the extra ``report``).
+
+Read `style` first, which all plots share. Each of the other modules draws one family of plots.
+"""
 
 from __future__ import annotations
 

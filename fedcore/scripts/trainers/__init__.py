@@ -1,4 +1,7 @@
-"""`federate`: one line that lets the trainer of a framework take part in a job."""
+"""`federate`: let the trainer of Hugging Face, Lightning or Keras take part in a job, by adding one line to a script.
+
+Read `training` first, which has what the frameworks share. Each of the other modules adapts one framework.
+"""
 
 from __future__ import annotations
 

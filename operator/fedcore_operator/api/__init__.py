@@ -1,1 +1,4 @@
-"""Definitions shared by the operator's other packages: names, settings, the parsed FederatedJob, and its conditions."""
+"""Definitions that the operator's other packages share: names, settings, and the FederatedJob with its conditions.
+
+Read `job` first, which parses a FederatedJob.
+"""

@@ -1,1 +1,4 @@
-"""The decisions: pure functions of a job, what is observed of it in the cluster, and the time. `reconcile.py` has their order."""
+"""The operator's decisions, as pure functions of a job, its observed state in the cluster, and the time.
+
+Read `reconcile` first. It applies the steps in order, and most other modules implement one step each.
+"""
