@@ -63,7 +63,7 @@ def worker_app() -> typer.Typer:
 
         return run(options)
 
-    summary = "Start one worker of a job. Its data stays on this machine; weights and metrics are sent to the coordinator."
+    summary = "Start one worker of a job. Its data files stay on this machine; weights and metrics are sent to the coordinator."
     return _app(WorkerOptions, start, summary, "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task")
 
 

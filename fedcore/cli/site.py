@@ -24,6 +24,11 @@ if TYPE_CHECKING:
 
 _USAGE = 2
 _ASK_SECONDS = 0.5
+_PROTECTED = "records are protected against any organizer, within this budget"
+_UNPROTECTED = (
+    "raw files stay here, and the site limits and records what it is asked. An organizer who sets out to learn about individuals may "
+    "still succeed, so approve only if you trust the organizer not to try"
+)
 _SURVIVAL_COUNTS = (
     "survival curves reveal the number of events in each time bin, which may be 1. No threshold applies, and secure aggregation hides "
     "only the site, not the record"
@@ -664,6 +669,7 @@ def _terms(job: Mapping[str, Any], state: str, why: str = "", *, files: bool = F
         "methods": ", ".join(offer.get("methods", ())) or None,
         "visibility": "this site's metrics" if evaluates else "only the sum" if offer["masked"] else "each update",
         "privacy": _describe_privacy(offer.get("privacy")),
+        "protection": _PROTECTED if offer.get("privacy") else _UNPROTECTED,
         "warning": _warning(offer),
     }
     title = f"{_title(job)}: {state}{f' ({why})' if why else ''}"

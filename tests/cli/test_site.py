@@ -50,6 +50,14 @@ def test_a_policy_is_tried_against_a_job_file(site, tmp_path):
     assert "study: refused (round 11, at most 10 are allowed)" in said
 
 
+def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_path):
+    assert "approve only if you trust the organizer not to try" in site("check", "job.yaml")[1]
+    (tmp_path / "job.yaml").write_text(JOB.replace("rounds: 10", "rounds: 10, privacy: {epsilon: 3}"))
+    said = site("check", "job.yaml")[1]
+    assert "protected against any organizer, within this budget" in said
+    assert "trust" not in said
+
+
 def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
     code, said = site("unit", "--state-dir", "state of 100%")
     assert code == 0

@@ -1,4 +1,6 @@
-"""The FAQ's comparison does not deny features that FedCore has."""
+"""The FAQ neither denies features that FedCore has, nor promises more privacy than it gives."""
+
+import re
 
 import pytest
 
@@ -11,3 +13,12 @@ LINES = (REPOSITORY / "docs/faq.md").read_text(encoding="utf-8").splitlines()
 def test_the_comparison_does_not_deny_a_feature(feature):
     (row,) = (line for line in LINES if line.startswith("|") and feature in line)
     assert row.split("|")[2].strip() != "no"
+
+
+@pytest.mark.parametrize("page", ["README.md", "SECURITY.md", "docs/faq.md"])
+def test_claims_about_privacy_come_with_their_limits(page):
+    text = " ".join((REPOSITORY / page).read_text(encoding="utf-8").split())
+    assert "must trust the organizer not to try" in text
+    assert "not available for regression, boosting, scripts, Flower apps or validation sites" in text
+    assert "Run directories and buckets can hold patient data" in text
+    assert not re.search(r"(?i)\b(data|records?) (never leaves?|stays on|leaving)", text)
