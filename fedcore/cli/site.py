@@ -618,7 +618,7 @@ def _describe_privacy(plan: Mapping[str, Any] | None) -> str:
 
 def _describe_cohort(job: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the partners, and the smallest sum that the site would agree to."""
-    from fedcore.protocol.groups import FEW_SITES
+    from fedcore.protocol.groups import requires_all_members
     from fedcore.sites.offers import CohortTerms
 
     if job["offer"].get("cohort") is None:
@@ -627,7 +627,7 @@ def _describe_cohort(job: Mapping[str, Any]) -> list[tuple[str, str]]:
     sites = [site for site in cohort.sites if set(site.indexes) != set(job["offer"]["indexes"])]
     partners = [f"{site.name} {site.public_key or '(no key yet, so it cannot take part)'}" for site in sites]
     partners += ["the organizer's own workers"] * (cohort.organizations - len(cohort.sites))
-    if cohort.smallest >= cohort.organizations or (job.get("members") or ("all" if len(cohort.sites) <= FEW_SITES else "")) == "all":
+    if cohort.smallest >= cohort.organizations or requires_all_members(job.get("members"), len(cohort.sites)):
         allowed = f", although the job allows {cohort.smallest}" if cohort.smallest < cohort.organizations else ""
         smallest = f"all {cohort.organizations} organizations{allowed}"
     else:
@@ -635,9 +635,11 @@ def _describe_cohort(job: Mapping[str, Any]) -> list[tuple[str, str]]:
             f"{cohort.smallest} of {cohort.organizations} organizations. If a site misses a round, the difference between two sums "
             "approximates its update; to prevent that, all partners need members: all in their policies"
         )
+    sampling = f"{cohort.per_round} of {cohort.workers} workers in each round. Sums of different samples can reveal this site's update"
     return [
         *(("" if position else "partners", text) for position, text in enumerate(partners)),
         ("smallest sum", smallest),
+        *([("sampling", sampling)] if (cohort.per_round or cohort.workers) < cohort.workers else []),
         ("fingerprint", f"{cohort.fingerprint} (every partner must see the same; compare by phone)"),
     ]
 

@@ -38,6 +38,26 @@ def split_groups(workers: int, per_round: int | None = None, seed: int = 0, roun
     return groups
 
 
+def requires_all_members(members: str | None, sites: int) -> bool:
+    """Return whether a site joins only sums of all members, given its ``members`` setting and the number of sites in the job."""
+    return members == "all" if members else 0 < sites <= FEW_SITES
+
+
+def explain_partial_sums(workers: int, per_round: int | None, sites: Mapping[int, str]) -> str | None:
+    """Return why a job cannot meet ``members: all``, or None if each of its sums covers every site.
+
+    ``sites`` maps worker indexes to their sites. Sums over changing samples are linear equations, which the coordinator can solve for
+    each update.
+    """
+    if per_round is not None and per_round < workers:
+        reason = f"each round adds up only {per_round} of {workers} workers (quorum.workersPerRound)"
+    elif any({sites[index] for index in group if index in sites} != set(sites.values()) for group in split_groups(workers)):
+        reason = f"the workers are added up in groups of at most {MAX_GROUP_SIZE}, and not every site is in each group"
+    else:
+        return None
+    return f"{reason}, but this site joins only sums of all sites (members: all, the default with up to {FEW_SITES} sites)"
+
+
 def unmasking_threshold(workers: int, organisations: Iterable[str], colluding: int) -> int:
     """Return how many members are needed to unmask a sum, so that a group cannot unmask two different sums in one round.
 

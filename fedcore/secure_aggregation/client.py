@@ -17,7 +17,7 @@ from fedcore.metrics.pooling import find_problem
 from fedcore.metrics.statistic import Statistic
 from fedcore.process.log import log_event
 from fedcore.protocol.cohort import NOBODY, ORGANIZER, SUM_FORMAT, SumContext, hash_share
-from fedcore.protocol.groups import FEW_SITES
+from fedcore.protocol.groups import explain_partial_sums, requires_all_members
 from fedcore.protocol.messages import SumAnswer, SumStep, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
 from fedcore.secure_aggregation.encoding import EncodedUpdate, SecureCodec
@@ -55,7 +55,7 @@ class SecureAggregationClient(Protection):
     Raises
     ------
     WorkerExitError
-        A file cannot be used, or the job has another format or entrypoint.
+        A file cannot be used, or the job has another format or entrypoint, or would form sums that lack a required member.
     """
 
     kinds = frozenset({TaskKind.SUM})
@@ -95,15 +95,19 @@ class SecureAggregationClient(Protection):
         # Other runs with the same terms count too, unless the worker trusts the coordinator to say that a new run has begun.
         terms = welcome.model_copy(update={"run_id": ""}).signed_terms if options.has_demands else self._terms
         self._history = SumHistory((options.site_dir or folder) / "sums.log", f"{terms} {welcome.index}")
-        sites = len(set((roster or {}).values()) - {ORGANIZER, NOBODY})
+        sites = {index: key for index, key in (roster or {}).items() if key not in {ORGANIZER, NOBODY}}
         trust = Trust(
             welcome.replicas if roster is None else len(roster),
             max(options.minimum_cohort, welcome.masking.minimum_cohort),
             max(options.colluding if options.has_demands else 0, welcome.masking.colluding),
             roster,
             (welcome.masking.per_round, welcome.seed),
-            options.members == "all" if options.members else 0 < sites <= FEW_SITES,
+            requires_all_members(options.members, len(set(sites.values()))),
         )
+        if trust.all_members:
+            owners = sites or {index: str(index) for index in range(trust.workers)}
+            if problem := explain_partial_sums(trust.workers, welcome.masking.per_round, owners):
+                raise WorkerExitError(ExitStatus(ExitReason.INVALID, problem, cause=Cause.POLICY))
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
         against = (

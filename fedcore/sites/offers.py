@@ -55,6 +55,8 @@ class CohortTerms(_Message):
     smallest: int
     """The fewest organizations that a sum can have."""
     min_epochs: float
+    per_round: int | None = Field(None, ge=1)
+    """Number of workers that a round samples, if not all of them."""
 
     @classmethod
     def of(cls, spec: Spec) -> Self | None:
@@ -63,7 +65,13 @@ class CohortTerms(_Message):
             return None
         slots = [(site, sorted(index for index in site.slots if index < spec.workers.trainers)) for site in spec.workers.sites]
         sites = tuple(Partner(name=site.name, indexes=tuple(own), public_key=site.public_key) for site, own in slots if own)
-        return cls(workers=spec.workers.trainers, sites=sites, smallest=spec.smallest_cohort, min_epochs=spec.masking.min_epochs)
+        return cls(
+            workers=spec.workers.trainers,
+            sites=sites,
+            smallest=spec.smallest_cohort,
+            min_epochs=spec.masking.min_epochs,
+            per_round=spec.masking.per_round,
+        )
 
     @property
     def roster(self) -> dict[int, str]:

@@ -24,6 +24,7 @@ from fedcore.files.strict_model import Model
 from fedcore.files.sync import sync_file
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.process.options import is_loopback
+from fedcore.protocol.groups import explain_partial_sums, requires_all_members
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
     MAX_DELTA,
@@ -192,7 +193,9 @@ class JobRule(Model):
     minimum_cohort: int = Field(3, ge=3)
     """For secure aggregation: minimum number of organizations in a sum. ``fedcore site run`` raises it to what was approved."""
     members: Literal["all", "quorum"] | None = None
-    """For secure aggregation: whether a sum must include all workers, or a quorum is enough. If unset, ``all`` with up to four sites."""
+    """For secure aggregation: whether a sum must include all workers, or a quorum is enough. If unset, ``all`` with up to four sites.
+    With ``all``, jobs that sample their workers are refused.
+    """
     clip_norm: float | None = Field(None, gt=0)
     """Clip the delta between an update and the global model to this L2 norm (docs/odd-workers.md)."""
     privacy: PrivacyCeiling | None = None
@@ -261,6 +264,10 @@ class JobRule(Model):
             return ["it would not use secure aggregation"] if self.needs_secure_aggregation else []
         if offer.cohort is None:
             return ["its hub does not name the other sites; the organizer has to upgrade FedCore"]
+        if requires_all_members(self.members, len(offer.cohort.sites)):
+            owners = {index: site.name for site in offer.cohort.sites for index in site.indexes}
+            if problem := explain_partial_sums(offer.cohort.workers, offer.cohort.per_round, owners):
+                return [problem]
         smallest = offer.cohort.smallest
         too_few = f"a sum may have only {smallest} organizations, at least {self.minimum_cohort} are required"
         too_little = self.check_work(offer.cohort.min_epochs, 0) if offer.cohort.min_epochs < self.limits.min_epochs <= offer.epochs else []

@@ -1,9 +1,12 @@
 """``fedcore site`` without a hub: mistakes in its options, the policy tried against a job file, the systemd unit."""
 
+import json
 import shutil
 import subprocess
+from itertools import accumulate
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from fedcore.auth.keys import Challenger
@@ -56,6 +59,29 @@ def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_pat
     said = site("check", "job.yaml")[1]
     assert "protected against any organizer, within this budget" in said
     assert "trust" not in said
+
+
+@pytest.mark.parametrize(
+    ("slots", "workers", "members", "per_round", "said"),
+    [
+        pytest.param([1] * 6, 6, "all", 3, "refused (each round adds up only 3 of 6 workers", id="all, sampled"),
+        pytest.param([2] * 4, 10, None, 5, "refused (each round adds up only 5 of 10 workers", id="few sites, sampled"),
+        pytest.param([1, 20, 20, 20], 61, "all", 61, "refused (the workers are added up in groups", id="a group lacks a site"),
+        pytest.param([20] * 3, 60, "all", 60, "all 3 organizations", id="each group has every site"),
+        pytest.param([1] * 6, 6, "all", 6, "all 6 organizations", id="the sample is everyone"),
+        pytest.param([1] * 6, 6, "quorum", 3, "Sums of different samples can reveal this site's update", id="quorum, sampled"),
+    ],
+)
+def test_a_site_that_requires_all_members_refuses_partial_sums(site, tmp_path, slots, workers, members, per_round, said):
+    ends = list(accumulate(slots))
+    sites = [{"name": f"site-{end}", "indexes": f"{end - own}-{end - 1}"} for own, end in zip(slots, ends, strict=True)]
+    job = yaml.safe_load(JOB)
+    job["spec"] |= {"workers": {"replicas": workers, "sites": sites}, "quorum": {"percent": 100, "workersPerRound": per_round}}
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    (tmp_path / "site.yaml").write_text(POLICY.replace("name: study", f"name: study, members: {members}") if members else POLICY)
+    code, output = site("check", "job.yaml")
+    assert said in output
+    assert code == said.startswith("refused")
 
 
 def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):

@@ -41,6 +41,19 @@ def test_up_to_four_sites_must_all_be_in_a_sum(server, start, tmp_path, capsys, 
     assert f"members={members}" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("workers", "per_round", "problem"), [(6, 3, "only 3 of 6 workers (quorum.workersPerRound)"), (33, None, "groups of at most 32")]
+)
+def test_a_worker_that_requires_all_members_refuses_partial_sums(server, start, workers, per_round, problem):
+    server.transport = secure_welcome(**({"per_round": per_round} if per_round else {})) | {"replicas": workers}
+    server.add_tasks(server.train(1))
+    server.stop_worker()
+    ended = start(server.url, members="all").end()
+    assert ended.exit_code == 2
+    assert problem in ended.message
+    assert {method for method, _ in server.calls} == {"fedcore.register", "fedcore.leave"}
+
+
 def test_worker_that_demands_masks_sends_nothing_without(server, start):
     server.add_tasks(server.train(1))
     ended = start(server.url, secure_aggregation=True).end()
