@@ -85,6 +85,12 @@ def pytest_unconfigure():
     atexit.register(gc.unfreeze)  # findings/triton-frozen-leaks.sh
 
 
+@pytest.fixture(autouse=True)
+def _without_opacus():
+    """Forget that some other test has imported Opacus, which would make the seeds of this one secret."""
+    sys.modules.pop("opacus", None)
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
     """Print at the very end what was left out, and why."""

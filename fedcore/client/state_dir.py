@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.files.lock import lock_file
-from fedcore.files.sync import write_atomically
+from fedcore.files.sync import read_or_create_secret
 from fedcore.process.log import log_event
+from fedcore.tasks.seeds import SeedSecret
 from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:
@@ -54,29 +55,29 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
     return path
 
 
-def read_secret(options: WorkerOptions, *, private: bool = False) -> str:
-    """Return the secret that is mixed into this worker's seeds, and create it on first use.
-
-    Only sites and private workers have one, so that the organizer cannot predict their random numbers. For others it is empty.
+def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
+    """Return the source of this worker's secret seeds. Sites and private workers always use it, so the organizer cannot predict them.
 
     Raises
     ------
     WorkerExitError
         The state directory cannot be used.
     """
-    if not (private or options.site or options.policy or options.privacy_ledger):
-        return ""
-    if options.state_dir is None:
-        return _secret_of_process()
-    path = options.state_dir.absolute() / options.display_name / ".fedcore" / "seed"
-    try:
-        if not path.exists():
-            path.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            write_atomically(path, secrets.token_hex(32), mode=0o600)
-        return path.read_text(encoding="utf-8")
-    except OSError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")) from error
+
+    @cache
+    def read() -> str:
+        if options.state_dir is None:
+            return _secret_of_process()
+        path = options.state_dir.absolute() / ".seed"  # one for all clients of a simulation, whose seeds differ by their indexes
+        try:
+            return read_or_create_secret(path)
+        except OSError as error:
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")) from error
+
+    always = bool(private or options.site or options.policy or options.privacy_ledger)
+    if always:
+        read()  # now, so that an error is not blamed on the task
+    return SeedSecret(read, always)
 
 
 @cache

@@ -14,7 +14,7 @@ from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.metrics import read_evaluation, read_values, to_number
-from fedcore.client.state_dir import read_secret
+from fedcore.client.state_dir import seed_secret
 from fedcore.files.sync import write_atomically
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import LOSS, ClientMetrics
@@ -36,7 +36,8 @@ from fedcore.tensors.request import RequestFile, model_file, model_tensors
 from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
+    from contextlib import AbstractContextManager
     from pathlib import Path
     from threading import Event
 
@@ -55,7 +56,7 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
             from fedcore.scripts.task import load_script  # other workers start faster without it
 
             return load_script(options.entrypoint, options.job_dir)
-        with seeded("import", read_secret(options)):
+        with seeded("import", secret=seed_secret(options), inputs=[options.index]):
             return load_entrypoint(options.entrypoint, options.job_dir)
     except EntrypointError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)) from error
@@ -117,7 +118,7 @@ class TaskRunner:
         self._has_strategy = welcome.methods is not None
         trains = welcome.evaluator is None
         index = welcome.index if welcome.evaluator is None else welcome.replicas + welcome.evaluator
-        self._seeds = welcome.seed, index, read_secret(options, private=welcome.privacy is not None)
+        self._seeds, self._secret = (welcome.seed, index), seed_secret(options, private=welcome.privacy is not None)
         self.state: Weights = {}
         """The task's ``context.state``."""
         self.record_error: Exception | None = None
@@ -138,7 +139,7 @@ class TaskRunner:
             log=lambda line: log_event("task", message=line),
             private=welcome.privacy is not None if trains else bool(welcome.trained_privately),
         )
-        with self._user_code("creating the task"), creating_task(context), seeded("create", *self._seeds):
+        with self._user_code("creating the task"), creating_task(context), self._seeded("create"):
             self._task = create_task(context)
             counts = self._task.samples() if trains else 0, self._task.eval_samples() if hasattr(self._task, "eval_samples") else 0
             samples, eval_samples = (1 if count is None else int(count) for count in counts)
@@ -265,7 +266,7 @@ class TaskRunner:
         began = time.monotonic()
         work = Work(epochs, order.seed, order.round, superseded, report, private, extra=extra, config=config)
         action = "training" if method == "train" else f"{method}()"
-        with self._user_code(action), seeded("train", order.seed, *self._seeds):
+        with self._user_code(action), self._seeded("train", order.seed, inputs=[method, repr(config), epochs, weights, extra]):
             try:
                 samples = None if self.abilities.samples_unknown else self.abilities.samples
                 trained = call_method(self._task, method, weights, work, samples) if self._has_strategy else self._task.train(weights, work)
@@ -302,7 +303,7 @@ class TaskRunner:
         """Write the final weights to the model file, and give them to the task. An error is reported, and does not end the worker."""
         report, file = _report(order, None, samples=self.abilities.samples), model_file(file)
         try:
-            with self._user_code("finish"), seeded("finish", *self._seeds):
+            with self._user_code("finish"), self._seeded("finish", inputs=[file.body]):
                 if self._model_file is not None:
                     write_atomically(self._model_file, file.body, mode=0o600)
                 if hasattr(self._task, "finish"):
@@ -319,16 +320,19 @@ class TaskRunner:
             with _accounting():
                 metrics = self._budget.release_metrics(version, "" if order.base is None else order.base.id, values, self._eval_patients)
             return as_evaluation(self.abilities.eval_samples, metrics)
-        with self._user_code("evaluation"), seeded("evaluate", version, *self._seeds):
+        with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             return read_evaluation(self._task.evaluate(weights))  # type: ignore[attr-defined]  # ordered only from tasks that have it
 
     def _evaluate_records(self, weights: Weights, version: int) -> dict[str, NDArray[np.float64]]:
-        with self._user_code("evaluation"), seeded("evaluate", version, *self._seeds):
+        with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             given = self._task.evaluate_records(weights)  # type: ignore[attr-defined]  # checked when the task was created
             values = {str(name): np.asarray(array, np.float64) for name, array in given.items()}
             if any(array.shape != (self._eval_records, 2)[: 1 + (name == ROC_AUC)] for name, array in values.items()):
                 raise NotPrivateError("evaluate_records() must return arrays of shape (eval_samples,), and (eval_samples, 2) for roc_auc")
             return values
+
+    def _seeded(self, *call: object, inputs: Sequence[object] = ()) -> AbstractContextManager[None]:
+        return seeded(*call, *self._seeds, secret=self._secret, inputs=[*inputs, self.state])
 
     @contextmanager
     def _user_code(self, action: str) -> Iterator[None]:

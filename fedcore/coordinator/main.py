@@ -40,7 +40,7 @@ from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.delivery import Delivery
 from fedcore.engine.state import EndRequest
 from fedcore.files.fingerprint import fingerprint, hash_file
-from fedcore.files.sync import write_atomically
+from fedcore.files.sync import read_or_create_secret, write_atomically
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.process.log import log_event, log_failure
 from fedcore.process.options import is_loopback
@@ -51,6 +51,7 @@ from fedcore.report.run_directory import (
     LEDGER,
     RESULTS,
     SPOOL,
+    STATE,
     RunCompleteError,
     RunDirectoryLockedError,
     RunMismatchError,
@@ -384,8 +385,9 @@ class Coordinator:
         self.storage.commit_start()
         aggregator: Callable[..., Aggregator] = Aggregator
         if job.spec.strategy is not None:
+            seed_secret = read_or_create_secret(options.run_dir / STATE / ".strategy-seed")
             process = StrategyProcess(job.spec.strategy.entrypoint, options.strategy_socket)
-            aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS)
+            aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS, seed_secret)
         parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
 

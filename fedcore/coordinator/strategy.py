@@ -128,13 +128,15 @@ class StrategyAggregator(Aggregator):
     process : StrategyProcess
     results : Path
         Folder for the strategy's files.
+    seed_secret : str
+        Secret from which the strategy's random numbers are derived if they must not be predictable.
     *arguments
         Those of `Aggregator`.
     """
 
-    def __init__(self, process: StrategyProcess, results: Path, *arguments: Any) -> None:
+    def __init__(self, process: StrategyProcess, results: Path, seed_secret: str, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._process, self._results = process, results
+        self._process, self._results, self._seed_secret = process, results, seed_secret
         self._aggregate = io.BytesIO()
         """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is slow."""
 
@@ -170,7 +172,8 @@ class StrategyAggregator(Aggregator):
     def _step(
         self, version: int, state: Mapping[str, Any], files: Sequence[Path | memoryview], sync: Sequence[Callable[[], None]]
     ) -> StoredVersion:
-        head, given = self._process.call(replace(_ORDER.validate_python(state[ORDER]), round=version), files)
+        order = replace(_ORDER.validate_python(state[ORDER]), round=version, seed_secret=self._seed_secret)
+        head, given = self._process.call(order, files)
         if "error" in head:
             raise StrategyFailedError(str(head["error"]))
         try:  # validate the answer: it comes from user code, which must not write arbitrary files

@@ -27,6 +27,9 @@ class StepOrder:
     hides_replies: str = ""
     """Why the job cannot provide each reply, if it cannot."""
     timeout_seconds: float = 600.0
+    has_sites: bool = False
+    seed_secret: str = field(default="", repr=False)
+    """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never stores it with a checkpoint."""
     round: int = 0
     samples: int = 0
     count: int = 0

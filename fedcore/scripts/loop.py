@@ -21,6 +21,7 @@ from fedcore.scripts.pace import ROUNDING, EpochLimiter
 from fedcore.scripts.state import ClientState, is_loader, is_torch, wrap_model
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.progress import on_progress
+from fedcore.tasks.seeds import draws_privacy_noise, reseed
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:
@@ -160,7 +161,7 @@ class Loop:
         if _process.loop is not None:
             raise TaskSetupError("a script can have only one federated training")
         self._connection, self._compares = _process.connection, _process.job.processes > 1
-        self._model = wrap_model(model)
+        self._index, self._model = _process.job.index, wrap_model(model)
         self._state = ClientState([self, self._model, *objects])
         self._samples, self._evaluate, self._partial_epochs = samples, evaluate, partial_epochs
         self._logged: defaultdict[str, list[float]] = defaultdict(list)
@@ -185,6 +186,8 @@ class Loop:
                     model.load(argument[0])
                     self._state.load(argument[1])
                     self._logged.clear()
+                    if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
+                        reseed("round", self._index, os.environ.get("RANK"), inputs=argument)
                 case ScriptCommand.EPOCH:
                     self.fraction, self._wanted = argument, True
                     yield self._epoch

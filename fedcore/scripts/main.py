@@ -14,7 +14,7 @@ from pathlib import Path
 from fedcore.scripts import loop
 from fedcore.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
 from fedcore.tasks.errors import TaskSetupError, describe_error
-from fedcore.tasks.seeds import seeded
+from fedcore.tasks.seeds import SeedSecret, seeded
 
 
 def main() -> None:
@@ -27,8 +27,9 @@ def main() -> None:
     loop.attach(job, connection)
     sys.argv = job.argv
     sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
+    secret = SeedSecret(lambda: job.seed_secret, job.always_secret) if job.seed_secret else None
     try:
-        with seeded("script", job.seed, rank):
+        with seeded("script", job.seed, rank, secret=secret):
             runpy.run_path(job.argv[0], run_name="__main__")
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:

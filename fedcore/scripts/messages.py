@@ -5,7 +5,7 @@ Both are processes of one user, connected by a socket in a private folder, so th
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -28,6 +28,9 @@ class ScriptJob:
     processes: int
     epochs: float | None
     """See `fedcore.tasks.Context.planned_epochs`."""
+    seed_secret: str = field(default="", repr=False)
+    always_secret: bool = False
+    """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""
 
 
 class ScriptCommand(Enum):

@@ -27,6 +27,7 @@ from fedcore.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, S
 from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
+from fedcore.tasks.seeds import current_secret
 from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
@@ -58,10 +59,10 @@ class ScriptTask:
     def __init__(self, folder: Path, path: str, context: Context) -> None:
         self._folder, self._state = folder, context.state
         argv = [path, *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", "")))]
-        # The worker has seeded this generator from its own secret.
-        self._job = ScriptJob(
-            "", argv, random.getrandbits(63), context.index, context.replicas, _processes(context), context.planned_epochs
-        )
+        seed = random.getrandbits(63)  # the worker has seeded this generator
+        self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs)
+        if (secret := current_secret()) is not None:
+            self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
         self._script: _Script | None = _Script(folder, self._job)
         self._description = self._script.descriptions[0]
         self._keep([one.snapshot for one in self._script.descriptions])

@@ -221,7 +221,7 @@ class SimulatedClients:
         if index not in self._clients:
             self._make_room()
             welcome = self._welcome.model_copy(update={"index": index})
-            options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})  # names its ledger and its secret
+            options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})  # names its ledger
             with _naming(index):
                 try:
                     client = Client.of_task(self._create_task, welcome, options, self._folder / f"client-{index}", self._pipeline)

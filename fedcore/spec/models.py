@@ -1214,9 +1214,8 @@ class Spec(Model):
         if self.masking is not None:
             hides = f"secure aggregation reveals only their sum; use mean and sum{_OR_OFF}"
         task = dict(self.task.parameters)
-        return StepOrder(
-            own.entrypoint, dict(own.parameters), task, own.methods, self.seed, self.rounds, self.clients, hides, own.timeout_seconds
-        )
+        job = self.seed, self.rounds, self.clients, hides
+        return StepOrder(own.entrypoint, dict(own.parameters), task, own.methods, *job, own.timeout_seconds, bool(self.workers.sites))
 
     @model_validator(mode="after")
     def _strategy_fits(self) -> Self:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import random
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, get_args
@@ -12,12 +11,12 @@ from typing import TYPE_CHECKING, Any, get_args
 import numpy as np
 
 from fedcore.protocol.messages import MAX_METRICS
-from fedcore.protocol.seeds import task_seed
 from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
 from fedcore.strategy.errors import StrategyMistakeError
 from fedcore.strategy.library import Chain
 from fedcore.strategy.state import decode_state, encode_state
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
+from fedcore.tasks.seeds import SeedSecret, seeded
 from fedcore.tensors.dtypes import CODES, DTYPES
 from fedcore.tensors.errors import WeightsMismatchError
 from fedcore.tensors.request import ADDITIVE, EXTRA, REQUEST, RESERVED, Call, Reduction, ReplyTensor, RequestFile, model_tensors
@@ -78,9 +77,22 @@ def take_step(
     StrategyMistakeError
         A method has returned something that cannot be used. Errors of the strategy itself pass through.
     """
-    seed = task_seed(order.seed, -1, order.round)
-    random.seed(seed)
-    np.random.seed(seed)  # noqa: NPY002 - the generator that strategies draw from by default
+    secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites) if order.seed_secret else None
+    answered = order.samples, order.count, order.clients, order.client_samples, sorted(order.metrics.items())
+    files = [file.body for file in (version, state_file, *replies) if file is not None]
+    with seeded("strategy", order.seed, order.round, secret=secret, inputs=[answered, *files]):
+        return _take_step(entrypoint, order, version, state_file, replies, data_dir, spare)
+
+
+def _take_step(
+    entrypoint: Callable[[StrategyContext], Strategy],
+    order: StepOrder,
+    version: WeightsFile | None,
+    state_file: WeightsFile | None,
+    replies: Sequence[WeightsFile],
+    data_dir: Path | None,
+    spare: bytearray | None,
+) -> StepResult:
     strategy = create_strategy(entrypoint, order, data_dir)
     model = {} if version is None else model_tensors(version.tensors())
     roles = {} if version is None else version.layout.roles or {}

@@ -25,6 +25,7 @@ from fedcore.process.log import log_event
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.progress import report_progress
+from fedcore.tasks.seeds import restore_secret_seed
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
 from fedcore.tasks.torch_data import Data, LazyData, TensorColumns, to_device
 from fedcore.tasks.torch_metrics import BatchMetrics, MetricsOption
@@ -344,7 +345,8 @@ class TorchTask:
 
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # After creating the module, which uses random numbers, but only the first time.
-        seed_generators(work.seed, self._device)
+        if work.private is not None or not restore_secret_seed():
+            seed_generators(work.seed, self._device)
         masters = MasterWeights(module, weights)
         trainable = {name: masters.of(parameter) for name, parameter in module.named_parameters() if parameter.requires_grad}
         sent = (

@@ -1,9 +1,5 @@
 """What a client guarantees to its task, whoever runs it."""
 
-import random
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 from safetensors.numpy import load
@@ -91,39 +87,6 @@ def test_evaluation_changes_neither_weights_nor_state(tmp_path):
 
     contribution = train(start(Adapting, tmp_path), ZERO, evaluate=True)
     assert (sent(contribution), contribution.report.metrics) == (1, {"loss": 1.0})
-
-
-class Drawing(Counting):
-    def __init__(self, context):
-        self.split = random.random() + np.random.random()  # noqa: NPY002
-
-    def train(self, weights, work):
-        return Trained({"w": np.float32([self.split + np.random.random()])}, 10)  # noqa: NPY002
-
-
-def test_global_generators_depend_on_seed_and_index_only(tmp_path):
-    draws = [sent(train(start(Drawing, tmp_path, job), ZERO)) for job in ({}, {}, {"index": 1}, {"seed": 1})]
-    assert draws[0] == draws[1]
-    assert len(set(draws)) == 3
-
-
-def test_a_site_mixes_a_lasting_secret_into_its_seeds(tmp_path):
-    site = {"policy": tmp_path / "policy.yaml", "job": "study"}
-    first, restarted, other = (sent(train(start(Drawing, tmp_path / name, **site), ZERO)) for name in "aab")
-    assert first == restarted != other
-
-
-@pytest.mark.torch
-def test_pytorch_is_seeded_if_the_task_imports_it_late():
-    code = """
-from fedcore.tasks.seeds import seeded
-for _ in range(2):
-    with seeded(1):
-        import torch
-        print(torch.rand(1).item())
-"""
-    first, second = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
-    assert first == second
 
 
 def initial(weights, tmp_path, **order):

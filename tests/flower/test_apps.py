@@ -234,3 +234,15 @@ def test_the_resolved_job_is_a_job_file_for_the_folder(write_app, run_app):
     assert "worker 0:" in run_app(app, "--try", command="validate").output
     assert run_app(app).weights["0"] == pytest.approx(14 / 3)
     assert "does not match the ServerApp" in run_app(app, "task.parameters.rounds=1", exit_code=1).summary["message"]
+
+
+@pytest.mark.parametrize("side", ["server", "client"])
+def test_the_noise_of_differential_privacy_cannot_be_repeated(write_app, run_app, side):
+    strategy = "FedAvg(fraction_evaluate=0.0)"
+    if side == "server":
+        app = write_app(CLIENT, server(f"DifferentialPrivacyServerSideFixedClipping({strategy}, 100.0, 1.0, 2)"))
+    else:
+        mod = "    from flwr.clientapp.mod import LocalDpMod\n    @client.train(mods=[LocalDpMod(1.0, 1.0, 0.1, 1e-5)])"
+        app = write_app(CLIENT.replace("    @client.train()", mod), server(strategy))
+    first, second = (run_app(app).weights["0"] for _ in range(2))
+    assert not np.isclose(first, second).any()

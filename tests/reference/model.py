@@ -140,9 +140,9 @@ def poisson_sample(job, round_number, key):
     return {i for i in range(job.clients) if int.from_bytes(stream[8 * i : 8 * i + 8], "little") * job.clients < job.per_round * 2**64}
 
 
-def seed_global_generators(*parts, secret=""):
-    """Seed them before each call of the task. Only sites and workers of private jobs have a secret."""
-    seed = int.from_bytes(hashlib.sha256(":".join(map(str, (*parts, secret))).encode()).digest()[:8])
+def seed_global_generators(*parts):
+    """Seed them before each call of the task. Sites and workers of private jobs use secret seeds instead."""
+    seed = int.from_bytes(hashlib.sha256("".join(f"{part}:" for part in parts).encode()).digest()[:8])
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the global generator is the point
 

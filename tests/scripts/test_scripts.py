@@ -17,6 +17,7 @@ from fedcore.sites.policy import JobRule
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import EntrypointError, TaskSetupError
+from fedcore.tasks.seeds import SeedSecret, seeded
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 
@@ -98,6 +99,23 @@ def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(tmp_path, mon
     np.testing.assert_allclose(record.model["w"], expected_walk(), rtol=1e-12)
     assert record.summary["metrics"]["loss"] == pytest.approx(8 / 6)
     assert [np.load(tmp_path / f"final-{index}.npy").tobytes() for index in range(3)] == [record.model["w"].tobytes()] * 3
+
+
+def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tmp_path):
+    (tmp_path / "opacus.py").touch()
+
+    def noise(secret, *bases):
+        with seeded(0, secret=SeedSecret(lambda: secret)):
+            task, state = start(tmp_path, f"import opacus{WALK}", {"args": "0"})
+        before, draws = dict(state), []
+        for base in bases:  # no round counts, so each starts from the same state
+            state.update(before)
+            draws.append(task.train({"w": np.array([base, 0.0])}, Work(1, 0, 1)).weights["w"][1])
+        return draws
+
+    first, repeated, other_model = noise("a", 0.0, 0.0, 1.0)
+    assert first == repeated
+    assert len({first, other_model, *noise("b", 0.0)}) == 3
 
 
 @pytest.mark.torch

@@ -110,6 +110,16 @@ class Shifted(FedAvg):
         return Request("train", state, extra={"shift": np.random.normal(0, 1e-3, FEATURES)}, config={"rate": 0.02 / round_number})  # noqa: NPY002
 
 
+class Noisy(Strategy):
+    def start(self, weights):
+        return Done({"noise": np.random.normal(size=4)}, evaluate=False)  # noqa: NPY002
+
+    def request(self, state, round_number):
+        raise AssertionError
+
+    update = request
+
+
 class Collect(Strategy):
     needs_each_reply = True
 

@@ -1,6 +1,7 @@
 """Whole jobs with a strategy, in one process."""
 
 import inspect
+import shutil
 
 import numpy as np
 import pytest
@@ -64,6 +65,17 @@ def test_sums_cover_all_clients_however_the_job_runs(way, plain, tmp_path):
     record = run(tmp_path, "least_squares", WAYS[way], Faults(slow={(3, 2): 30.0}))
     assert as_bytes(record.model) == as_bytes(plain.model)
     assert (tmp_path / "run/results/rows.txt").read_text() == "82 rows of 4 clients"
+
+
+def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
+    def model(name, options=None):
+        return as_bytes(run(tmp_path / name, "Noisy", options).model)
+
+    assert model("local") == model("local again") != (first := model("sites", SITES)) != model("sites again", SITES)
+    shutil.copytree(tmp_path / "sites/run/state", tmp_path / "same secret/run/state")
+    assert model("same secret", SITES) == first
+    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes()
+    assert [path.name for path in (tmp_path / "sites").rglob("*") if path.is_file() and secret in path.read_bytes()] == [".strategy-seed"]
 
 
 def test_a_relay_adds_the_replies_of_all_its_devices(tmp_path):
