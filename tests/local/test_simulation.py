@@ -112,13 +112,14 @@ def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients)
     assert model(clients.run("-q", "--rounds", "2", "--workers", "3", "--simulate", *fields)) == expected
 
 
-def test_a_hundred_thousand_clients_leave_no_traces_of_each(clients):
-    chosen = {"spec.workers.replicas": 100_000, "spec.quorum.workersPerRound": 30, "spec.task.entrypoint": "clients_task:Client"}
+@pytest.mark.parametrize("count", [5000, pytest.param(100_000, marks=pytest.mark.long)])  # the last evaluation creates every client
+def test_many_clients_leave_no_traces_of_each(clients, count):
+    chosen = {"spec.workers.replicas": count, "spec.quorum.workersPerRound": 30, "spec.task.entrypoint": "clients_task:Client"}
     done = clients.run("-q", "--simulate", *(part for name, value in chosen.items() for part in ("--set", f"{name}={value}")))
     assert done.exit_code == 0, done.stderr
     assert [event["clients"] for event in done.events if event["event"] == "round_closed"] == [30] * 4
     assert not list(done.run_dir.glob("state/client-*"))
-    assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 200_000
+    assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000  # 50 kB and 3 bytes a client
 
 
 def test_a_client_keeps_its_state(clients):
