@@ -1,4 +1,4 @@
-"""Put together the parts of a worker for the job that it has joined, or refuse the job."""
+"""Assemble the parts of a worker for the job that it has joined, or refuse the job."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def assemble(
     stopping: Event,
     code: str = "",
 ) -> tuple[Client | SimulatedClients, Protection, BaselineTrainer | None]:
-    """Return what carries out the orders, how its results leave the worker, and what trains the baselines, if the job has any.
+    """Return the worker's client or simulated clients, the protocol that protects their updates, and the baseline trainer, if any.
 
     ``trainer`` is an entrypoint, or a relay's devices. ``code`` is the checksum of its project, if a policy has checked it.
     """

@@ -1,4 +1,4 @@
-"""The first welcome is a contract: the coordinator cannot change the job for a worker that has joined it, even across restarts."""
+"""Hold the coordinator to its terms: it cannot change the job for a worker that has joined, even if either of them restarts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus | None:
-    """Return how the worker ends if the terms of a welcome differ from those of an earlier one. Only the rounds may increase."""
+    """Return the worker's exit status if a later welcome changes the terms of the first, else None. Adding rounds is allowed."""
     terms = later.terms
     changed = [name for name, value in first.terms.items() if terms.get(name) != value]
     if first.privacy is not None and later.privacy is not None and later.privacy.rounds < first.privacy.rounds:
@@ -27,9 +27,10 @@ def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus 
 
 
 def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> None:
-    """Compare a welcome with the one that an earlier process has stored, and store it.
+    """Check a welcome against the one that an earlier process of this worker stored, and then store the new one.
 
-    A new run may have other terms, unless the worker ``has_demands`` and has used secure aggregation: the coordinator names the runs.
+    A new run may have different terms, unless the worker ``has_demands`` and has used secure aggregation. The coordinator chooses the run's
+    ID, so such a worker cannot trust a claim that the run is new.
 
     Raises
     ------

@@ -1,6 +1,6 @@
-"""Find what on the worker's own machine has made it fail: a full disk, its state directory, its data path or its installed code.
+"""Recognize local causes of a worker's failure: a full disk, its state directory, its data path or its installed code.
 
-Such an error can surface anywhere, also in the task, so it is recognized by the exceptions that have led to the exit.
+These errors can surface anywhere, including inside the task, so they are recognized from the chain of exceptions that led to the exit.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 
 def diagnose(status: ExitStatus, error: BaseException, options: WorkerOptions, *, loading: bool) -> ExitStatus:
-    """Return the status of a worker that ``error`` has ended, with its cause if that is recognized.
+    """Return the exit status of a worker that failed with ``error``, with its ``cause`` set if that can be determined.
 
-    ``loading`` says whether the task was being created. Later, which file a task fails to read may depend on its records.
+    ``loading`` says whether the task was still being created. Only then is a failure to read a data file reported as such: later, which
+    file the task reads may depend on private records.
     """
     if status.reason not in {ExitReason.CRASHED, ExitReason.INVALID}:
         return status

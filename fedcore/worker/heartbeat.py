@@ -1,4 +1,4 @@
-"""Heartbeats while the worker is busy. The responses notify it immediately when a round is over and its work is no longer needed.
+"""Send heartbeats while the worker is busy. The responses tell it as soon as its round is over and its work is no longer needed.
 
 One thread sends them on its own connection. During a round, the coordinator responds when the round is over or a heartbeat interval has
 passed. The first heartbeat is sent after 0.2 s, so short tasks send none. Work outside of a round, such as an upload, cannot be
@@ -39,7 +39,9 @@ class HeartbeatThread:
         self._due_at = 0.0
         """When the activity needs its first heartbeat."""
         self._wakes_at = math.inf
-        """When the thread next looks at the activity by itself. Waking it for each one would slow down short rounds."""
+        """When the thread will next wake up by itself. It is notified only if that is too late, because waking it for every activity would
+        slow down short rounds.
+        """
         self._stopping = False
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="heartbeat", daemon=True)
@@ -65,7 +67,7 @@ class HeartbeatThread:
 
     @property
     def current(self) -> Activity:
-        """The activity of the block that the worker is in."""
+        """The activity of the enclosing `activity` block."""
         assert self._activity is not None
         return self._activity
 

@@ -1,4 +1,4 @@
-"""The worker's process: signals, environment, metrics port, termination message and exit code around a `WorkerLoop`."""
+"""The worker's process: wraps a `WorkerLoop` with signal handling, the metrics port, the termination message and the exit code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 def run(options: WorkerOptions, devices: Devices | None = None) -> int:
     """Run one worker to its end and return the exit code. Call it once, from the main thread of the process.
 
-    Unless the worker is a relay, which does not train, this forks, and returns in both processes (`fedcore.worker.watchdog`).
+    This function forks a watchdog, and returns in both processes (see `fedcore.worker.watchdog`). A relay does not train, and so runs
+    without one.
     """
     return run_watched(options, _work) if devices is None else _work(options, None, devices)
 

@@ -74,11 +74,11 @@ class WorkerMetrics(Observer):
         return server.server_port
 
     def connected(self) -> None:
-        """Set the gauge of the session to 1."""
+        """Record that the worker is registered."""
         self.has_session = True
 
     def disconnected(self) -> None:
-        """Set the gauge of the session to 0."""
+        """Record that the worker has lost its session."""
         self.has_session = False
 
     def request_ended(self, method: str, result: str) -> None:

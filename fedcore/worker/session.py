@@ -68,7 +68,9 @@ _LEAVE_SECONDS = 5.0
 _MIN_POLL_SECONDS = 0.1
 """Minimum interval between polls that return no task, however quickly the coordinator responds."""
 _NEXT_SECONDS = 1.0
-"""How long the response to an answer may wait for the next task. It delays a stop, and in longer rounds two more requests do not matter."""
+"""How long the coordinator may hold its response to a report, in order to attach the next task. The wait is short because it delays a
+shutdown, and because longer rounds gain little from saving two requests.
+"""
 _JITTER = wait_random_exponential(multiplier=0.1, max=5.0)
 
 
@@ -82,11 +84,11 @@ class Session:
     client : HttpClient
         Sends the requests.
     stopping : threading.Event
-        Ends the retries.
+        When it is set, calls are no longer retried.
     ready : ReadinessFile
-        Is refreshed by every answer.
+        Refreshed whenever the coordinator responds.
     observer : Observer, optional
-        Is told about the session and the requests.
+        Notified of registrations and requests, for metrics.
     instance : str, optional
         See `Hello.instance`. By default, a random one.
     """
@@ -111,11 +113,11 @@ class Session:
         self._breach: ExitStatus | None = None
         """Set once a welcome has contradicted the first one. Every later call then ends the worker."""
         self._given: dict[str, NextReply] = {}
-        """By session: the response to the last answer, which may have the next task."""
+        """The response to the last report, keyed by its session. It may contain the next task."""
         self._attached: dict[tuple[str, str | None], bytes] = {}
-        """By base id and path: the download that came with the current task."""
+        """The file that was attached to the current task, keyed by model checksum and download path."""
         self.kept_version: int | None = None
-        """The global model from which the worker can apply a delta."""
+        """Version of the global model that the worker has cached, and to which it can apply a delta."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
         self._answered_at = time.monotonic()
@@ -170,7 +172,7 @@ class Session:
         return order
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
-        """Download a global model, into ``buffer`` if it has the right size. That takes no request if it came with the task.
+        """Download a global model, reusing ``buffer`` if it has the right size. No request is made if the model came with the task.
 
         Raises
         ------
@@ -286,7 +288,8 @@ class Session:
             raise self._refused(error, "") from error
         if self._welcome is not None and (breach := find_breach(self._welcome, welcome)) is not None:
             self._breach = breach
-            self._welcome = self._welcome.model_copy(update={"session": welcome.session})  # to leave the job
+            # Keep the new session, so that the worker can leave the job.
+            self._welcome = self._welcome.model_copy(update={"session": welcome.session})
             raise WorkerExitError(breach)
         self._welcome = welcome
         self._ready.refresh()
@@ -386,7 +389,8 @@ class Session:
             return answer
 
         try:
-            return observed_attempt()  # most succeed, and setting up the retries takes as long as a small request
+            # Try once directly: most attempts succeed, and setting up the retries costs as much as a small request.
+            return observed_attempt()
         except TransientError as error:
             failures = [error]
 
@@ -404,7 +408,7 @@ class Session:
             raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, message)) from error
 
     def _refused(self, error: HttpStatusError, session: str) -> SessionLostError | WorkerExitError:
-        """Return what an HTTP status means for the worker."""
+        """Return the exception that the worker raises for an HTTP error status."""
         if error.status == 401 and session:
             return self._lost(session)
         if error.status in {401, 403}:

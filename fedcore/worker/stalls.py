@@ -1,4 +1,4 @@
-"""When a training counts as stalled (``task.stallSeconds``). `fedcore.worker.watchdog` kills and restarts it then.
+"""Decide when a task has stalled (``task.stallSeconds``), so that `fedcore.worker.watchdog` can kill and restart it.
 
 All times are on the watchdog's clock, which stands still while the machine or the processes are suspended, and ignores the time of day.
 """
@@ -24,22 +24,24 @@ FIRST_SECONDS = 86_400.0
 MIN_SECONDS = 60.0
 FACTOR = 10.0
 MAX_STEP_SECONDS = 0.5
-"""Maximum advance of the clock between two looks of the watchdog. After a longer gap, the worker has probably not been running either."""
+"""The most that the clock advances between two checks of the watchdog. A longer gap means that the watchdog was suspended, and probably the
+worker too.
+"""
 _MAX_KILLS = 32
 _MARGIN = 1.5
-"""A doubling is undone only if the smaller limit is this many times the longest silence of a training that has returned."""
+"""Safety factor for undoing a doubling: the halved limit must still exceed the longest silence of a completed call by this much."""
 
 
 class StallRecord(NamedTuple):
-    """What a worker knows about one kind of its work, such as training."""
+    """The timing history of one kind of call to the task, such as training."""
 
     longest: float | None = None
-    """Seconds of the longest one that has returned; None before the first."""
+    """Duration of the longest completed call, in seconds; None before the first."""
     kills: int = 0
-    """How often the limit is doubled."""
+    """Number of times that the limit is doubled. Each kill adds one."""
 
     def limit(self, stall_seconds: int | None) -> float:
-        """Return the seconds without progress after which the next one is killed. ``stall_seconds`` is the job's setting."""
+        """Return how many seconds the next call may go without progress before it is killed. ``stall_seconds`` is the job's setting."""
         default = FIRST_SECONDS if self.longest is None else max(FACTOR * self.longest, MIN_SECONDS)
         return (stall_seconds or default) * 2.0**self.kills
 
@@ -48,9 +50,9 @@ class StallRecord(NamedTuple):
         return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
 
     def returned(self, seconds: float, silence: float, stall_seconds: int | None) -> StallRecord:
-        """Return the record after one has returned, with only the doublings that its longest ``silence`` has needed.
+        """Return the record after a completed call, which took ``seconds`` and went at most ``silence`` seconds without progress.
 
-        Otherwise the occasional hangs of a long study would add up to a limit of years.
+        Doublings that this call did not need are undone. Otherwise the occasional hangs of a long study would add up to a limit of years.
         """
         record = StallRecord(max(self.longest or 0.0, seconds), self.kills)
         while record.kills and record.limit(stall_seconds) / 2 > _MARGIN * silence:
@@ -82,14 +84,14 @@ class StallTimer:
     Parameters
     ----------
     path : Path, optional
-        File in which the records outlive the watchdog too.
+        File that preserves the records across restarts of the watchdog itself.
 
     Attributes
     ----------
     instance : str
         Identifies the worker to the coordinator. A restarted process has the same one, so it replaces its predecessor at once.
     stalled : str
-        What the previous process was killed for, if there was one.
+        Why the previous process was killed, or "" if none was.
     """
 
     def __init__(self, path: Path | None = None) -> None:
@@ -115,7 +117,7 @@ class StallTimer:
 
     @contextmanager
     def watching(self, action: str, stall_seconds: int | None, superseded: Event) -> Iterator[None]:
-        """Have the process restarted if the block stalls. Each ``action``, such as ``training``, has its own record."""
+        """Watch a block, and have the process restarted if it stalls. Each ``action``, such as ``training``, has its own record."""
         shared, record = self._shared, self._records.get(action, StallRecord())
         self._save()
         began = shared.progress_at = shared.clock
@@ -131,7 +133,7 @@ class StallTimer:
             self._save()
 
     def progress(self) -> None:
-        """Restart the time limit."""
+        """Record progress, which restarts the time limit."""
         shared = self._shared
         now = shared.clock
         if now != shared.progress_at:
@@ -146,16 +148,17 @@ class StallTimer:
     # -- in the watchdog -------------------------------------------------------------------------------------------------------------------
 
     def advance(self, seconds: float) -> str:
-        """Let time pass. Return what has stalled, or an empty string."""
+        """Advance the clock. Return a description of the stall if the limit is exceeded, else ""."""
         shared = self._shared
         shared.clock += min(seconds, MAX_STEP_SECONDS)
         limit = shared.limit
-        if not limit or shared.clock - shared.progress_at <= limit + MAX_STEP_SECONDS:  # the worker has read the clock up to a step late
+        # Allow one extra step, because the clock that the worker read may have been that far behind.
+        if not limit or shared.clock - shared.progress_at <= limit + MAX_STEP_SECONDS:
             return ""
         return f"its {shared.action.decode()} made no progress for {limit:.0f} s"
 
     def note_kill(self, stalled: str) -> None:
-        """Double the limit of the work whose process has been killed."""
+        """Record a kill, which doubles the limit for the action that stalled."""
         action = self._shared.action.decode()
         self._keep(action, self._records.get(action, StallRecord()).killed())
         self._shared.limit, self.stalled = 0.0, stalled

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 _ONE_BATCH = 1e-6
-"""Epochs; `fedcore.tasks.Batches` rounds up to whole batches."""
+"""A number of epochs that yields exactly one batch, because `fedcore.tasks.Batches` rounds up."""
 
 
 def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:

@@ -35,7 +35,7 @@ class Versions:
         return file
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
-        """Download a whole file, and again if it does not match its checksum.
+        """Download a complete model file, retrying if it does not match its checksum.
 
         Raises
         ------

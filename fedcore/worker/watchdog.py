@@ -1,8 +1,8 @@
 """Kill and restart a worker whose training has stalled.
 
-A thread cannot do that: code that hangs may hold the global interpreter lock. So ``fedcore worker`` forks before it imports the task. The
-child is the worker. The parent only watches it, passes on signals, and exits with its code, so that whatever has started the command sees
-one process that keeps running: a shell, ``fedcore run``, ``fedcore site run`` or the kubelet.
+A thread could not do this, because code that hangs may hold the GIL. So ``fedcore worker`` forks before it imports the task. The child is
+the worker. The parent only watches it, forwards signals, and exits with its code. Whatever started the command (a shell, ``fedcore run``,
+``fedcore site run`` or the kubelet) thus sees one process that keeps running.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ _PR_SET_PDEATHSIG = 1
 def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer], int]) -> int:
     """Call ``work`` in a child process, and again in a new one whenever it stalls. Return its exit code, in both processes."""
     if options.state_dir is None:  # the state has to outlive a child
-        with suppress(OSError):  # the child reports that
+        with suppress(OSError):  # the child will hit the same error, and report it
             options = options.model_copy(update={"state_dir": Path(tempfile.mkdtemp(prefix="fedcore-state-")), "temporary_state": True})
     timer = StallTimer(None if options.state_dir is None else options.state_dir.absolute() / f".{options.display_name}.stalls")
     watchdog = _Watchdog(options, timer)
-    gc.freeze()  # or collections would copy the pages that both share
+    gc.freeze()  # keep the garbage collector from copying the pages that parent and child share
     code = None
     while code is None:
         if (lifeline := watchdog.fork()) is not None:
@@ -67,7 +67,7 @@ class _Watchdog:
         self._lifeline = -1
         """Write end of a pipe to the child. When it closes, the child exits."""
         self._kill_at: float | None = None
-        """Set once the worker has been asked to stop."""
+        """When to kill the child if it has not exited by itself. Set once it has been asked to stop."""
         self._signals, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup, warn_on_full_buffer=False)
@@ -75,7 +75,10 @@ class _Watchdog:
             signal.signal(number, lambda _number, _frame: None)
 
     def fork(self) -> int | None:
-        """Start a child. In it, return its end of the lifeline, with `STOP_SIGNALS` blocked until it handles them."""
+        """Fork a child. Return None in the parent, and the read end of the lifeline in the child.
+
+        The child starts with `STOP_SIGNALS` blocked, until it installs its own handlers.
+        """
         parent, (reading, self._lifeline) = os.getpid(), os.pipe()
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._child = os.fork()
@@ -87,7 +90,8 @@ class _Watchdog:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for descriptor in (self._lifeline, self._signals, self._wakeup):
             os.close(descriptor)
-        if sys.platform == "linux":  # the thread that reads the lifeline needs the interpreter lock
+        # The lifeline is not enough if the task holds the GIL, so also ask the kernel to kill an orphaned child.
+        if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
         if os.getppid() != parent:
             os._exit(EXIT_KILLED)
@@ -129,7 +133,7 @@ class _Watchdog:
         return None
 
     def _pass_on(self, numbers: bytes) -> bool:
-        """Ask the child to stop at the first signal, and return False at the second."""
+        """Forward the first stop signal to the child. Return False on the second one, which means that the child should be killed."""
         for number in numbers:
             if number in STOP_SIGNALS:
                 if self._kill_at is not None:
@@ -146,7 +150,7 @@ class _Watchdog:
         self._kill()
 
     def _kill(self) -> None:
-        """Kill the child and all that it has started. A script has a process group of its own, and so has each rank of torchrun."""
+        """Kill the child and all its descendants. Killing the process group would miss scripts and torchrun ranks, which have their own."""
         import psutil  # most workers never need it
 
         descendants = []

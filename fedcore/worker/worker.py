@@ -50,12 +50,12 @@ _MODEL_GONE_SECONDS = 1.0
 _SIGNAL_SECONDS = 1.0
 """Maximum time from a signal until another thread sets ``stopping``."""
 _LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
-"""Exit reasons that the coordinator cannot know. Reporting them saves it from waiting for three missed heartbeats."""
+"""Exit reasons that the coordinator does not know about. The worker reports them, so that it is not awaited for three missed heartbeats."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Answered:
-    """An order and its result. A restarted coordinator may ask for it again."""
+    """An order with its result, kept in case a restarted coordinator repeats the order."""
 
     order: TaskOrder
     contribution: Contribution
@@ -83,13 +83,13 @@ class WorkerLoop:
     observer : Observer, optional
         Counts what the worker does.
     devices : Devices, optional
-        Those who train, if the worker is a relay.
+        For a relay: its devices, which do the training.
     transport : HttpClient, optional
         Sends the requests. By default, HTTP to ``options.coordinator``.
     heartbeat : callable (Session) -> HeartbeatThread
         Creates the sender of heartbeats.
     timer : StallTimer, optional
-        Is told when a training or evaluation begins and ends. By default, nobody watches them.
+        Notified when training or evaluation begins and ends. Without it, stalls are not detected.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class WorkerLoop:
         self._announced = Abilities()
         self._options = options
         self._applied = options
-        """The options with the settings of the site's policy."""
+        """The options after the site's policy has been applied to them."""
         self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
@@ -120,7 +120,7 @@ class WorkerLoop:
         self._protection = Protection()
         self._baselines: BaselineTrainer | None = None
         self._last: _Answered | None = None
-        """The last initial weights or update, until the next download."""
+        """The worker's latest update or initial weights. They are kept until the next download."""
         self._finished: _Answered | None = None
         self._model: WeightsFile | None = None
         """The last download, whose memory is reused for the next one."""
@@ -148,7 +148,7 @@ class WorkerLoop:
         return status
 
     def leave(self) -> None:
-        """Tell the coordinator that the worker leaves the job, because the process is ended before `run` has returned."""
+        """Tell the coordinator that the worker is leaving. Use this if the process must exit before `run` has returned."""
         self._session.leave("drain overdue")
 
     def _work(self) -> NoReturn:
@@ -199,7 +199,7 @@ class WorkerLoop:
         return client
 
     def _announce(self, client: Client | SimulatedClients) -> None:
-        """Register with what the client can do."""
+        """Register again, now with the client's sample counts and task kinds."""
         self._announced = client.abilities
         abilities = self._policy.limit_abilities(self._announced)
         welcome = self._session.register(replace(abilities, tasks=abilities.tasks | self._protection.kinds))
@@ -234,7 +234,7 @@ class WorkerLoop:
             return
         if order.kind in {TaskKind.INIT, TaskKind.TRAIN} and not contribution.report.declined:
             self._last = _Answered(order, contribution)
-        # With a new session, the coordinator was restarted. It repeats the order when it is ready for the answer.
+        # A new session means that the coordinator was restarted. It will repeat the order when it is ready for the answer.
         if self._session.id != session and order.kind is not TaskKind.EVALUATE:
             return
         if order.kind is TaskKind.EVALUATE or contribution.sealed is not None:
@@ -277,7 +277,7 @@ class WorkerLoop:
         return None if self._finished is None else self._finished.contribution
 
     def _download(self, order: TaskOrder) -> WeightsFile | None:
-        """Return the global model of an order, in the memory of the previous one unless the task still uses that."""
+        """Download the global model of an order. The previous model's memory is reused, unless the task still refers to it."""
         self._protection.forget()
         self._last = None
         previous, self._model = self._model, None
@@ -287,7 +287,10 @@ class WorkerLoop:
         return self._model
 
     def _read_request(self, order: TaskOrder, model: WeightsFile) -> RequestFile | None:
-        """Return the strategy's request in a download, unless it is for plain training. The job's terms and the policy must allow it."""
+        """Return the strategy's request in a downloaded file, or None for plain training.
+
+        The worker exits if the job's terms or the site's policy do not allow the request.
+        """
         welcome = self._session.welcome
         if welcome.methods is None:
             return None
@@ -352,7 +355,7 @@ class WorkerLoop:
 
 
 def _without_free_text(report: UpdateReport) -> UpdateReport:
-    """Keep the details of a failure in the worker's own log."""
+    """Return a report whose free text is replaced by fixed phrases. The details of a failure stay in the worker's own log."""
     if report.detail:
         log_event("update_invalid", at="warning", reason=report.rejection, detail=report.detail)
     declined = report.declined if report.declined in {"", BUDGET_SPENT, REFUSED} else str(PublicCause.FAILED)
