@@ -4,7 +4,7 @@ Exception
 ├── CaFileError         ``--ca-file`` cannot be used
 ├── TransientError      a request failed; a retry may succeed
 ├── HttpStatusError     a request was refused; a retry would be refused too
-└── UploadBlockedError  a proxy lets an upload pass neither whole nor in parts
+└── UploadBlockedError  a proxy blocks an upload, both whole and in parts
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class TransientError(Exception):
 
 
 class HttpStatusError(Exception):
-    """The response has an HTTP status that a retry would get again.
+    """The response has an HTTP error status that a retry would not fix.
 
     Parameters
     ----------
@@ -63,4 +63,4 @@ class HttpStatusError(Exception):
 
 
 class UploadBlockedError(Exception):
-    """A proxy lets an upload pass neither whole nor in parts; the message says what to change."""
+    """A proxy blocks an upload, both whole and in parts. The message says what to change."""

@@ -62,7 +62,7 @@ _TRANSIENT_STATUSES = {
     HTTPStatus.GATEWAY_TIMEOUT,
 }
 _UPLOAD_STATUSES = {HTTPStatus.CREATED, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY}
-"""Statuses of an upload that the coordinator has decided on."""
+"""HTTP statuses with which the coordinator reports its decision on an upload."""
 _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
 _CLOSED_BY_PEER = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
@@ -79,7 +79,7 @@ _CERTIFICATE_PROBLEMS = {
     62: "is not valid for this host name",
     64: "is not valid for this IP address",
 }
-"""By OpenSSL's error code (``x509_vfy.h``), for which the ssl module has no names."""
+"""Descriptions of certificate problems by OpenSSL's error code (``x509_vfy.h``). The ssl module has no names for these codes."""
 
 
 @dataclass(slots=True)
@@ -340,7 +340,7 @@ class HttpClient:
         """Send a request on this thread's connection, and return the response once its headers have arrived."""
         try:
             connection = self._connection()
-        except CaFileError as error:  # it was readable at the start, so it is being replaced
+        except CaFileError as error:  # the file was readable at startup, so it is probably being replaced
             raise TransientError(str(error)) from error
         while True:
             if self._closed:
@@ -531,10 +531,10 @@ def _break_off(connection: http.client.HTTPConnection) -> None:
 
 
 def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> None:
-    """Send a request body until it ends or a response arrives.
+    """Send a request body, stopping early if a response arrives.
 
-    In that case, the caller reads the response as usual and then closes the connection. The coordinator may respond without reading the
-    body, so this also watches for a response while sending is blocked.
+    The coordinator may respond without reading the body, so this also watches for a response while sending is blocked. After an early
+    response, the caller reads it as usual, and then closes the connection.
     """
     sock = connection.sock
     timeout = sock.gettimeout()
@@ -583,7 +583,10 @@ def _has_answer(connection: http.client.HTTPConnection) -> bool:
 
 
 class _QuickResponse(http.client.HTTPResponse):
-    """Recognizes the coordinator's usual headers. `http.client` parses them as an email, which takes a sixth of a worker's small round."""
+    """A response with a fast path for the coordinator's usual headers.
+
+    `http.client` parses headers with the email package, which takes a sixth of a worker's time in a short round.
+    """
 
     _method: str | None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Observer:
-    """Ignores everything; `fedcore.worker.metrics.WorkerMetrics` counts it. Methods are called from several threads."""
+    """An observer that does nothing; `fedcore.worker.metrics.WorkerMetrics` overrides it. Methods are called from several threads."""
 
     def connected(self) -> None:
         """Record that the worker has a session."""

@@ -1,4 +1,4 @@
-"""Choose the requests of an upload: one if all goes well, and parts after an interruption or if a proxy limits the size of a body.
+"""Resumable uploads. A body is sent in one request, or in parts after an interruption or if a proxy limits the size of requests.
 
 Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/protocol.md has the details.
 """
@@ -23,19 +23,22 @@ if TYPE_CHECKING:
     from fedcore.transport.http import HttpClient
 
 MIN_BODY_LIMIT = 16 * 2**10
-"""A proxy that refuses bodies of this size would refuse calls too."""
+"""The smallest part worth trying. A proxy that refuses bodies of this size would refuse ordinary calls too."""
 _MAX_BODY_LIMIT = 8 * 2**20
-"""Larger parts would gain little, and each size that a proxy refuses costs the bytes in the socket buffers."""
+"""The largest part to try after a proxy has refused a body. Larger parts would gain little, and each refused attempt wastes the bytes in
+the socket buffers.
+"""
 _MIN_PART_BYTES = 256 * 2**10
 _PARTS_PER_STRETCH = 16
-"""An interruption loses the bytes in socket buffers, and a whole request if a proxy buffers it. So after one, parts have a sixteenth of the
-bytes that the link carries between two interruptions, which limits the loss to about 6 %."""
+"""An interruption loses the bytes in the socket buffers, or the whole request if a proxy buffers it. After an interruption, parts are
+therefore a sixteenth of what the link carries between two interruptions, which limits the loss to about 6 %.
+"""
 _UNSUPPORTED = {HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED}
 
 
 @dataclass(slots=True)
 class BodyLimit:
-    """The size of a body that the proxies accept, as far as it is known. All uploads of a worker share it."""
+    """The largest body that the proxies accept, as learned from their refusals. All uploads of a worker share it."""
 
     max_bytes: int | None = None
 
@@ -75,14 +78,14 @@ class OutgoingUpload:
         self._limit = limit
         self._digest = "" if limit is None else xxhash.xxh3_128_hexdigest(body)
         self._offset: int | None = 0
-        """Bytes that the coordinator has; None if it has to be asked."""
+        """Number of bytes that the coordinator has received; None if that is unknown, and it has to be asked."""
         self._furthest = 0
         self._sent = 0
         """Bytes that were written to sockets."""
         self._stretch = 0
         """Bytes that were sent since the last interruption."""
         self._last_stretch: int | None = None
-        """Bytes that were sent between the last two; None before the first."""
+        """Bytes that were sent between the last two interruptions; None before the first interruption."""
 
     @property
     def interrupted(self) -> bool:
