@@ -1,4 +1,4 @@
-"""What an option of a job needs, and what it takes away. `fedcore.spec.compatibility` derives every refusal from these declarations."""
+"""Declare which capabilities a job option needs and which it removes. `fedcore.spec.compatibility` derives all refusals from these."""
 
 from __future__ import annotations
 

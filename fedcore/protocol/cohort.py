@@ -1,4 +1,4 @@
-"""What all participants in secure aggregation agree on: who they are, their keys, and what is aggregated."""
+"""The values that all participants in a secure sum must agree on: its members, their keys, and what is being aggregated."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ Hex = Annotated[str, StringConstraints(pattern="^[0-9a-f]{64}$")]
 SUM_FORMAT = 2
 """Version of the messages and the encoding of secure aggregation. Peers with different versions refuse each other."""
 ORGANIZER, NOBODY = "organizer", "nobody"
-"""In a roster instead of a key. Any key may fill the organizer's slots, but together they count as one organization."""
+"""Placeholders that a roster may have instead of a key. Any key may fill the organizer's slots, but together they count as one
+organization.
+"""
 NO_CHANGE = -1100
 """The exponent of a tensor that has not changed. It is below that of the smallest float64."""
 MAX_EXPONENT = 1056
@@ -55,7 +57,7 @@ class _Agreed(BaseModel):
 
 
 class SumContext(_Agreed):
-    """What is aggregated: the updates of one round, from one global model, under the same terms."""
+    """Identifies what a sum aggregates: the updates of one round, trained from one global model, under the same terms."""
 
     run: Annotated[str, StringConstraints(pattern="^[!-~]{1,128}$")]
     round: int
@@ -82,7 +84,7 @@ class KeyOffer(_Agreed):
     encryption: Hex
     """Key for the encrypted shares that other members send to it."""
     scales: Hex
-    """Commitment to its exponents, so that it cannot tell different ones to different members."""
+    """A commitment to the member's exponents, so that it cannot announce different ones to different members."""
     code: str = Field("", pattern="^([0-9a-f]{64})?$")
     """Checksum of the code of its task, if it has one. It is not signed, because members may use different languages."""
     signer: str
@@ -125,10 +127,10 @@ class SumCohort(_Agreed):
         return "\n".join(["fedcore shares", self.digest, str(sender), *lines]).encode()
 
     def mask_purpose(self, exponents: Sequence[int]) -> str:
-        """Return what the keys of the masks are derived for. Masks cancel only among members that use the same exponents."""
+        """Return the label from which mask keys are derived. It includes the exponents, so masks cancel only if members agree on them."""
         return f"mask {self.digest} {hashlib.sha256(pack_exponents(exponents)).hexdigest()}"
 
 
 def hash_share(encrypted_share: str) -> str:
-    """Return how a complaint identifies an encrypted share: the hex SHA-256 of its text."""
+    """Return the hex SHA-256 of an encrypted share, by which a complaint identifies it."""
     return hashlib.sha256(encrypted_share.encode()).hexdigest()

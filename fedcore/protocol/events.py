@@ -39,7 +39,7 @@ class Event(BaseModel):
     model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)  # a process uses few of the events, and should start quickly
 
     omitted_if_none: ClassVar[frozenset[str]] = frozenset()
-    """Keys that are left out, and not null, when they are unknown."""
+    """Keys that are omitted when their value is None, rather than written as null."""
 
     time: Time = _NO_TIME
     """When it happened."""
@@ -672,7 +672,7 @@ class CoordinatorGaveUp(ProcessExited):
 
 
 class WorkerNotice(Notice):
-    """Something about a worker. As the last base class it puts the name first."""
+    """A notice about a worker. List it as the last base class, so that ``worker`` is the first field."""
 
     worker: str
 
@@ -750,7 +750,7 @@ class WorkersWaiting(Notice):
 
 
 class WorkerTimed(Notice):
-    """The round trip of one of the slowest workers is known."""
+    """Reports the round trip of one of the slowest workers."""
 
     event: Literal["worker_timed"] = "worker_timed"
     worker: str
@@ -759,7 +759,7 @@ class WorkerTimed(Notice):
 
 
 class ProgressMade(Notice):
-    """The number of accepted updates of the open round is known."""
+    """Reports how many updates the open round has accepted."""
 
     event: Literal["progress"] = "progress"
     round: int

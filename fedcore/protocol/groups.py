@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 MAX_GROUP_SIZE = 32
 FEW_SITES = 4
-"""Up to this many sites, a sum must include all members by default: its difference from a sum without one is close to that update."""
+"""With up to this many sites, a sum must by default include all members. With so few, the difference between a sum with a site and one
+without it is close to that site's update.
+"""
 
 
 def split_groups(workers: int, per_round: int | None = None, seed: int = 0, round_number: int = 0) -> list[list[int]]:
@@ -89,9 +91,9 @@ class WorkerGroup:
         return len({name for index, name in self.organisations.items() if index in indexes}) >= self.minimum_cohort
 
     def members(self, indexes: Collection[int], demands: Mapping[int, tuple[int, ...]] | None = None) -> list[int]:
-        """Return the largest sum that the given workers of this group can form, or none if they are too few.
+        """Return the members of the largest valid sum among the given workers of this group, or an empty list if there is none.
 
-        ``demands`` has, for some of the workers, the only members with whom they join a sum.
+        ``demands`` maps a worker to the exact set of members that it insists on, if it has one.
         """
         inside = {index: (demands or {}).get(index) or () for index in self.organisations if index in indexes}
         demanded = sorted({wanted for wanted in inside.values() if wanted and all(inside.get(index) in {(), wanted} for index in wanted)})
@@ -99,7 +101,7 @@ class WorkerGroup:
         return max((one for one in candidates if len(set(one)) == len(one) >= self.threshold and self.hides(one)), key=len, default=[])
 
     def fewest_organizations(self, updates: int) -> int:
-        """Return the smallest number of organizations that can be behind a sum of this many updates."""
+        """Return the smallest number of organizations that could have contributed to a sum of this many updates."""
         slots = accumulate(count for _, count in Counter(self.organisations.values()).most_common())
         return max(1 + sum(total < max(updates, self.threshold) for total in slots), self.minimum_cohort)
 

@@ -26,19 +26,17 @@ RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
 """Path of a hub's calls, relative to its URL (`fedcore.sites.offers`). Behind a gateway, a bare ``/RPC2`` would be ambiguous."""
 REPORT_HEADER = "Fedcore-Report"
-"""Header of an upload with its `UpdateReport` as JSON: the update counts without a ``fedcore.submit``."""
+"""Upload header that carries the `UpdateReport` as JSON, which makes a separate ``fedcore.submit`` call unnecessary."""
 COMPRESSION_HEADER = "Fedcore-Compression"
-"""Header of an upload: the `Compression` of its body, if it has one."""
+"""Upload header that names the `Compression` of the body, if it has one."""
 NEXT_HEADER = "Fedcore-Next"
-"""Header for an upload with its report: a `NextRequest` as JSON, or ``1`` for its defaults."""
+"""Upload header that asks for the next task: a `NextRequest` as JSON, or ``1`` for the defaults. It requires `REPORT_HEADER`."""
 SUM64_HEADER = "Fedcore-Sum64"
-"""Header of an upload with the checksum of its body (`fedcore.protocol.checksum`); the coordinator refuses a body whose
-checksum differs.
-"""
+"""Upload header with the checksum of the body (`fedcore.protocol.checksum`). The coordinator refuses a body that does not match."""
 DIGEST_HEADER = "Fedcore-Digest"
-"""Header of an upload with the XXH3-128 of its body, in hex. It replaces `SUM64_HEADER`, and makes the upload resumable."""
+"""Upload header with the hex XXH3-128 of the body. It replaces `SUM64_HEADER`, and makes the upload resumable."""
 OFFSET_HEADER = "Upload-Offset"
-"""As in tus 1.0: where a part begins, or in a response how many bytes have arrived."""
+"""As in tus 1.0: in a request, the offset at which a part begins; in a response, the number of bytes received so far."""
 LENGTH_HEADER = "Upload-Length"
 """As in tus 1.0: the length of the whole body."""
 _MAX_HEADER_BYTES = 8000
@@ -65,7 +63,7 @@ MAX_MODEL_BYTES = 2**40
 DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
 """Largest initial weights that a worker may upload by default: about 500 million float32 values."""
 MAX_UNBATCHED = 8
-"""Maximum number of reasons why simulated clients train in turn that a run reports."""
+"""Maximum number of distinct reasons that a run reports for simulated clients that could not be batched."""
 MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining a task."""
 BUDGET_SPENT = "privacy_budget_spent"
@@ -84,7 +82,7 @@ STEP_SUFFIX = "/step"
 
 
 def uploads_path(round_number: int, digest: str = "") -> str:
-    """Return the path to which the weights of a round's update are uploaded, or with their digest the path for resuming the upload."""
+    """Return the upload path for a round. With ``digest``, return the path for resuming that upload."""
     return f"/v1/uploads/{round_number}{digest and f'/{digest}'}"
 
 
@@ -171,15 +169,17 @@ class Hello(Message):
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
     fingerprint: str = Field("", max_length=128)
-    """Hash of what must be the same on all workers and is not sent, such as a frozen model under trained adapters. Empty: not compared."""
+    """Hash of the parts of the model that are never sent but must be the same on all workers, such as a frozen backbone under trained
+    adapters. If it is empty, it is not compared.
+    """
     client_samples: Annotated[str, StringConstraints(pattern=r"^([0-9]{1,9}(,[0-9]{1,9})*)?$")] = ""
     """If `ClientSums.census` is set: the training samples of each simulated client of this worker, in order, such as ``30,0,12``."""
     private: bool = False
-    """Whether the worker trains as `Welcome.privacy` says. A job that has such a plan refuses other workers."""
+    """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that do not."""
     sum_format: int = 1
     """The version of secure aggregation that the worker implements (`fedcore.protocol.cohort.SUM_FORMAT`)."""
     stalled: str | None = Field(None, max_length=MAX_REASON_CHARS)
-    """Set in the first registration of a process that replaces one whose task had stalled: what made no progress."""
+    """What made no progress, if this process replaces one whose task had stalled. It is set only in the first registration."""
 
 
 Compression: TypeAlias = Literal["bfloat16", "int8"]
@@ -192,7 +192,7 @@ class FixedPointEncoding(Message):
     width: Literal[32, 40, 64] = 40
     """Bits per value of a scaled tensor."""
     exact_bytes: int = Field(4 * 2**20, ge=0, le=2**30)
-    """Bytes of an upload that are spent on exact float tensors."""
+    """Budget in bytes for the float tensors of an upload that are encoded exactly. The others are scaled and rounded."""
     max_change: float | None = Field(None, gt=0)
     """Maximum absolute delta of a float."""
     max_norm: float | None = None
@@ -207,7 +207,9 @@ class SecureAggregationTerms(Message):
     entrypoint: str = ""
     min_epochs: float = Field(0.0, ge=0)
     max_epochs: float = Field(0.0, ge=0)
-    """Workers refuse other amounts of work: the sum of one update and several tiny ones would reveal that update."""
+    """Workers refuse any amount of work outside this range. Otherwise the coordinator could order tiny updates from all but one worker, and
+    the sum would reveal that worker's update.
+    """
     minimum_cohort: int
     """Minimum number of organizations in a sum."""
     colluding: int
@@ -281,7 +283,7 @@ class Welcome(Message):
     compression: str | None = None
     """Set if updates may be smaller than complete weights (docs/protocol.md)."""
     transforms: Annotated[dict[str, Any], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
-    """The values of the job's fields that turn on a transform, by path (`fedcore.transforms`)."""
+    """The job's settings for transforms, by the path of their field (`fedcore.transforms`)."""
     steps: bool | None = None
     """True if the worker should keep each global model to download deltas; see `Base.step`."""
     encoding: FixedPointEncoding | None = None
@@ -293,7 +295,7 @@ class Welcome(Message):
     client_sums: ClientSums | None = None
     """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see docs/protocol.md."""
     evaluator: int | None = Field(None, ge=0)
-    """Set if the worker only evaluates: its number among those that do, from 0. ``replicas`` then counts the others."""
+    """Set if the worker only evaluates: its position among the evaluators, from 0. ``replicas`` then counts only the workers that train."""
     trained_privately: bool | None = None
     """For a worker that only evaluates: True if the others get ``privacy``, so that its task can build the same model as theirs."""
     baselines: bool | None = None
@@ -423,10 +425,13 @@ class TaskOrder(Message):
     clients: str = ""
     """The simulated clients that the task is for, such as ``3,17-19``; empty if there are none."""
     evaluators: str | None = None
-    """For train, if ``clients`` is secret: the simulated clients that evaluate the global model in their place."""
+    """For train, if the sample in ``clients`` is secret: a separate, public sample of simulated clients, which evaluate the global model.
+    """
     counted: int | None = None
-    """For train, evaluate and finish: no update of this worker from a later round has counted, and its last one up to this round has.
-    The worker commits or discards its client state accordingly. None: assume that all updates of earlier rounds have counted."""
+    """For train, evaluate and finish: which of this worker's updates are in the global model. Its last update up to this round was
+    aggregated, and none from a later round was. The worker commits or discards its client state accordingly. If None, it assumes that all
+    updates of earlier rounds were aggregated.
+    """
     has_state: bool | None = None
     """True if the worker has stored a client state with its update of the round ``counted``; see `UpdateReport.has_state`."""
     max_samples: int | None = Field(None, ge=1)
@@ -477,7 +482,9 @@ class UpdateReport(Message):
     metrics: _Values = Field(default_factory=dict)
     """Metrics of the global model on the worker's validation data, by name."""
     statistics: Annotated[dict[str, str], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
-    """The statistics of those that can be pooled (`fedcore.metrics.Statistic.to_text`), even if they have no value in ``metrics``."""
+    """Additive statistics of the metrics that can be pooled (`fedcore.metrics.Statistic.to_text`), including those without a value in
+    ``metrics``.
+    """
     eval_samples: int = Field(0, ge=0, lt=2**53)
     """Number of validation samples, up to the registered number. It is the weight of the metrics."""
     train_loss: float | None = None
@@ -496,7 +503,7 @@ class UpdateReport(Message):
     clients_spent: int = Field(0, ge=0, lt=2**31)
     """Simulated clients that declined the round because their privacy budget is spent."""
     unbatched: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field((), max_length=MAX_UNBATCHED)
-    """With `ClientSums.batched`: the reasons why simulated clients have trained in turn."""
+    """With `ClientSums.batched`: the reasons why some simulated clients could not be batched."""
     eval_clients: int = Field(0, ge=0, lt=2**31)
     """Simulated clients behind ``metrics``."""
     metric_samples: dict[str, _Count] = Field(default_factory=dict, max_length=MAX_METRICS)
@@ -512,13 +519,13 @@ class UpdateReport(Message):
     has_state: bool = False
     """Whether the worker has stored a client state with this update, which it will need in later rounds."""
     lost_state: bool = False
-    """Whether it lacked the state that the order refers to, and has used the initial one instead."""
+    """Whether the worker had lost the client state that the order refers to, and used its initial state instead."""
     upload: str = ""
     declined: str = Field("", max_length=MAX_REASON_CHARS)
     rejection: Rejection | None = None
     """With secure aggregation: the check that the update has failed at the worker, which then sends no weights."""
     detail: str = Field("", max_length=MAX_REASON_CHARS)
-    """What was wrong with it."""
+    """Details of ``rejection``."""
     sum: SumAnswer | None = None
     """Set for every secure aggregation step except the upload."""
 
@@ -548,15 +555,15 @@ class NextRequest(Message):
     """Asks for the worker's next task in the response to an upload or to ``fedcore.submit``, which saves a request."""
 
     wait_seconds: float = Field(0.1, ge=0)
-    """How long the response may be delayed for it; at most one heartbeat interval."""
+    """How long the coordinator may hold the response while it waits for a task; at most one heartbeat interval."""
     model: bool = False
-    """Whether to attach the task's global model if it is small, which saves another one."""
+    """Whether to attach the task's global model if it is small, which saves the request for the download."""
     kept: int | None = None
     """The version that the worker has kept, if the job sends deltas."""
 
     @classmethod
     def parse(cls, value: Any) -> Self:
-        """Parse a struct or its JSON. Anything else means the defaults: the update has counted already, so it is too late to refuse."""
+        """Parse a struct or its JSON. Fall back to the defaults for invalid input, because the update has already been accepted by then."""
         try:
             return cls.model_validate_json(value) if isinstance(value, str) else cls.model_validate(value)
         except ValidationError:
@@ -572,7 +579,7 @@ class NextReply(Message):
     attached: str | None = None
     """The path from which ``weights`` would otherwise be downloaded."""
     weights: bytes = Field(b"", exclude=True, repr=False)
-    """The global model or its delta. It is a base64 member in XML-RPC, and follows the JSON and a line feed otherwise."""
+    """The global model or its delta. In XML-RPC it is a base64 member; in an upload's response it follows the JSON and a line feed."""
 
 
 class SubmitReply(NextReply):

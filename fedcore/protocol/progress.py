@@ -21,7 +21,7 @@ class Missing(BaseModel):
 
     @property
     def sentence(self) -> str:
-        """Both as a sentence, without a period."""
+        """The workers and the reason as a sentence, without a final period."""
         return f"Missing {self.workers}: {self.reason}"
 
 

@@ -81,7 +81,7 @@ class Result(StrEnum):
 
 
 class Rejection(StrEnum):
-    """Check that an update has failed, in the order of the checks."""
+    """The check that a rejected update failed. The values are listed in the order in which the checks run."""
 
     LENGTH = "length"
     HEADER = "header"

@@ -1,4 +1,4 @@
-"""What a coordinator and the process of its strategy tell each other, besides files."""
+"""Messages between a coordinator and its strategy's process. Tensors travel separately, as files."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ import re
 from dataclasses import dataclass, field
 
 ORDER, NOTES = "strategy_order", "strategy"
-"""Keys of the `StepOrder` in the state that the engine wants stored with a global model, and of the `RoundNotes` in the stored state."""
+"""Checkpoint keys. The engine passes a `StepOrder` under the first; the stored checkpoint has the resulting `RoundNotes` under the second.
+"""
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
 DECLINED = "declined"
-"""How the reason begins with which a worker declines a request for good."""
+"""Prefix of a worker's reason for declining if the task itself refused the request, so that asking again would not help."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepOrder:
-    """The job, and the round whose replies the strategy gets. Round 0 starts it."""
+    """The input of one step of a strategy: the job's settings, and a summary of the round's replies. Round 0 starts the strategy."""
 
     entrypoint: str = ""
     parameters: dict[str, str] = field(default_factory=dict)
@@ -25,7 +26,7 @@ class StepOrder:
     rounds: int = 1
     client_count: int = 1
     hides_replies: str = ""
-    """Why the job cannot provide each reply, if it cannot."""
+    """Why individual replies are unavailable in this job, or "" if they are available."""
     timeout_seconds: float = 600.0
     has_sites: bool = False
     seed_secret: str = field(default="", repr=False)
@@ -40,7 +41,7 @@ class StepOrder:
 
 @dataclass(frozen=True, slots=True)
 class RoundNotes:
-    """What the engine has to know about a global model that a strategy has produced, and about the round that starts from it."""
+    """What a strategy tells the engine about the version that it has produced, and about the round that starts from it."""
 
     method: str = ""
     evaluate: bool = False

@@ -4,8 +4,8 @@ A call is parsed while it arrives, so that an unauthorized caller is refused aft
 memory as it is long: sizes and depth are limited, base64 is decoded on arrival, and parsing stops at the first element that the protocol
 does not allow.
 
-Python's ``xmlrpc.client`` resolves entities, has no limits and skips unknown elements; its encoder breaks base64 into lines, which takes
-four times as long, and sends nil.
+Python's ``xmlrpc.client`` is not used, because its parser resolves entities, has no limits and skips unknown elements. Its encoder sends
+nil, and breaks base64 into lines, which takes four times as long.
 """
 
 from __future__ import annotations
@@ -289,7 +289,8 @@ _ALLOWED_CHILDREN: Mapping[tuple[str, str], frozenset[str]] = {
     ("member", ""): frozenset({"name"}),
     ("member", "name"): frozenset({"value"}),
 }
-"""Elements that may follow, by parent and previous sibling. nil, dateTime and all extensions but i8 are missing, so they are refused."""
+"""The elements allowed next, by parent and previous sibling. nil, dateTime and all extensions except i8 are not listed, and so are refused.
+"""
 _REQUIRED_LAST_CHILD: Mapping[str, frozenset[str]] = {
     "methodCall": frozenset({"methodName", "params"}),
     "methodResponse": frozenset({"params", "fault"}),
@@ -302,7 +303,7 @@ _REQUIRED_LAST_CHILD: Mapping[str, frozenset[str]] = {
 _INT = re.compile(r"[+-]?[0-9]+")
 _DOUBLE = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,4})?")
 _TOKEN_DEPTH = 6
-"""Open elements around a member of a struct that is itself a parameter."""
+"""The nesting depth of the members of a struct that is passed directly as a parameter."""
 
 
 class _Element:
