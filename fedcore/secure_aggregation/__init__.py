@@ -16,6 +16,9 @@ open        checks the signatures, and reveals the shares that the list allows  
 With more than 32 workers, this runs separately in each group (`fedcore.protocol.groups`). Loss and metrics are aggregated in the "share"
 step (`metrics`).
 
+Read `member` first, which has a worker's steps and checks, and then `secure_sum`, the coordinator's side of the same steps. `client` and
+`rounds` plug them into the worker and the engine.
+
 This implementation has not been audited by a cryptographer.
 
 References

@@ -74,13 +74,13 @@ class SecureAggregationClient(Protection):
         self._approved_rollback = options.approve_rollback if options.has_demands else None
         self._other_code: set[tuple[int, str]] = set()
         self._metrics: dict[str, tuple[float, int] | Statistic] = {}
-        """Value and samples, or statistic, of the metrics for which the latest keys were generated."""
+        """The metrics that the latest keys will mask, each as (value, samples) or as a statistic."""
         self._sealed: tuple[tuple[int, str], UpdateReport, EncodedUpdate] | None = None
-        """The update for which the latest keys were made, after its round, base and report. These keys mask no other."""
+        """The update that the latest keys were made for, as ((round, base), report, update). These keys never mask another update."""
         self._model_sha256 = ""
         self._has_trained = False
         self._counted: set[int] = set()
-        """Members that counted in the last sum."""
+        """The members whose updates were in the last sum."""
         folder = state_dir / _FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
         self._state = folder / "masked-sums.json"
@@ -92,7 +92,7 @@ class SecureAggregationClient(Protection):
             state = MemberState.model_validate_json(self._state.read_bytes()) if self._state.exists() else MemberState()
         except (OSError, ValueError) as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
-        # Other runs with the same terms count too, unless the worker trusts the coordinator to say that a new run has begun.
+        # A worker that distrusts the coordinator ignores the run ID here, so that claiming a new run does not erase its history of sums.
         terms = welcome.model_copy(update={"run_id": ""}).signed_terms if options.has_demands else self._terms
         self._history = SumHistory((options.site_dir or folder) / "sums.log", f"{terms} {welcome.index}")
         sites = {index: key for index, key in (roster or {}).items() if key not in {ORGANIZER, NOBODY}}
@@ -123,8 +123,8 @@ class SecureAggregationClient(Protection):
     def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:
         """Check the order, and hash the model, to which the keys are bound.
 
-        A coordinator could isolate this worker by varying only its training between two sums. So the seed follows from the signed terms,
-        and a model is always trained for the same number of epochs.
+        A coordinator could isolate this worker's update by varying only its training between two sums. To prevent that, the seed is derived
+        from the signed terms, and a given model is always trained for the same number of epochs.
         """
         self.forget()
         with _exit_on_violation():
@@ -147,7 +147,7 @@ class SecureAggregationClient(Protection):
         return order.model_copy(update={"work": work, "seed": task_seed(*self._seeds, order.round)})
 
     def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:
-        """Keep the update, and offer new keys for it instead. The last evaluation counts as the round after the last."""
+        """Hold the update back, and offer new keys for it instead. The final evaluation is numbered as the round after the last."""
         assert order.base is not None
         self._follow_rollback(order)
         number, update = order.round + (order.kind is TaskKind.EVALUATE), contribution.sealed
@@ -183,7 +183,10 @@ class SecureAggregationClient(Protection):
         self._sealed = None
 
     def withhold(self, report: UpdateReport) -> UpdateReport:
-        """Return a report without loss and metrics. If it offers keys, it names them, and they are kept for the sum."""
+        """Return a report without loss and metrics.
+
+        If the report offers keys, it lists the metrics' names and weights instead, and their values are kept for the masked sum.
+        """
         answer = report.sum
         if answer is not None and answer.offer is not None:
             self._metrics = _name_metrics(report)
@@ -197,7 +200,7 @@ class SecureAggregationClient(Protection):
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, "an order of secure aggregation must name its step"))
         if order.sum.step is not SumStep.UPLOAD:
             return Contribution(UpdateReport(base=order.base.id, sum=self._answer(order.sum)))
-        if self._sealed is None or self._sealed[0] != (order.round, order.base.id):  # an earlier process has trained it
+        if self._sealed is None or self._sealed[0] != (order.round, order.base.id):  # the update was lost with an earlier process
             return Contribution(UpdateReport(base=order.base.id, sum=SumAnswer(unable=True)))
         _, report, update = self._sealed
         try:
@@ -237,7 +240,7 @@ class SecureAggregationClient(Protection):
         return masked
 
     def _compare_code(self, cohort: SumCohort) -> None:
-        """Log once which members report other code for the task than this worker has."""
+        """Log a warning, once per member, if its task's code differs from this worker's."""
         differing = {(one.index, one.code) for one in cohort.members if one.code not in {"", self._code}} - self._other_code
         if differing and self._code:
             self._other_code |= differing
@@ -259,7 +262,7 @@ class SecureAggregationClient(Protection):
 
 
 def _name_metrics(report: UpdateReport) -> dict[str, tuple[float, int] | Statistic]:
-    """Return what a report adds to the sums of metrics, by the name of the sum."""
+    """Return a report's contributions to the sums of metrics, keyed by the name of each sum."""
     if problem := find_problem(report):
         log_event("metric_dropped", at="warning", name="all", why=problem)
         report = UpdateReport(base=report.base, samples=report.samples, train_loss=report.train_loss)
@@ -281,7 +284,7 @@ def _check_terms(options: WorkerOptions, terms: SecureAggregationTerms) -> None:
             f"the coordinator has version {terms.format} of secure aggregation, and this worker version {SUM_FORMAT}; upgrade the {older}"
         )
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.VERSION))
-    if options.policy is not None and options.entrypoint != terms.entrypoint:  # the members sign that of the job
+    if options.policy is not None and options.entrypoint != terms.entrypoint:  # members sign the job's entrypoint, not their own
         message = f"the job's entrypoint is {terms.entrypoint}, but this worker runs {options.entrypoint}"
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.POLICY))
 

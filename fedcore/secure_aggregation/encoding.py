@@ -1,4 +1,4 @@
-"""How an update becomes integers that can be masked and added, for any finite values and without parameters to tune.
+"""Encode an update as integers that can be masked and added. This works for any finite values, and has no parameters to tune.
 
 Integer tensors, and as many of the smallest float tensors as a budget of bytes allows, are **exact**: each weighted value is an element of
 a ring that is wide enough for any sum. Their mean has the same bits as without secure aggregation.
@@ -39,11 +39,14 @@ if TYPE_CHECKING:
 CHUNK_WORDS = 2**16
 """Words that are processed at once, so that they fit in the CPU cache along with their masks."""
 COUNTER_BITS = 6
-"""The highest bits of an exact element count the members whose value is an infinity or NaN of the global model."""
+"""Number of high bits of an exact element that serve as a counter. It counts the members that kept an infinity or NaN of the global model
+at this position.
+"""
 _HEADROOM_BITS = 29 + 5 + 1 + COUNTER_BITS
-"""Of an exact element: for the weight, the 32 members of a group, the sign and the counter."""
+"""Spare bits of an exact element: for the weight, the sum over a group's 32 members, the sign, and the counter."""
 SCALED_HEADROOM_BITS = 5 + 1 + 1
-"""Of a scaled word: for the members of a group, the sign, and one bit that reveals sums that no valid updates can have."""
+"""Spare bits of a scaled word: for the sum over a group's members, the sign, and one bit to detect sums that valid updates cannot produce.
+"""
 
 
 def lowest_bit(dtype: Dtype) -> int:
@@ -145,7 +148,7 @@ class EncodedUpdate(SealedUpdate):
 
     @property
     def is_empty(self) -> bool:
-        """Whether the update has the bits of the global model."""
+        """Whether the update is bit-identical to the global model, and so changes nothing."""
         update = self._update
         chunks = ((section.tensor, *chunk) for section in self._upload.sections for chunk in section.chunks())
         is_sum = any(update.base.layout.is_summed(tensor) for tensor in update.base.layout.tensors)
@@ -203,7 +206,7 @@ def _scaled_words(dtype: Dtype, old: Raw, new: Raw, weight: int, exponent: int, 
 
 
 class _LengthValidator:
-    """Masked words look random, so only their number can be checked."""
+    """A validator that checks only the length of an upload, because masked words look random."""
 
     def __init__(self, layout: Layout, expected: int, size_bytes: int) -> None:
         detail = f"the upload has {size_bytes} bytes, but a masked update of the global model has {expected}"
@@ -232,7 +235,7 @@ class SecureCodec(Codec):
         self._encoding = encoding
 
     def encode(self, update: Update) -> EncodedUpdate | Rejected:
-        """Check an update, since nobody else can once it is masked, and seal it. A rejection quotes no number from the update."""
+        """Validate an update, which nobody else can do once it is masked, and seal it. A rejection never quotes a value of the update."""
         layout, encoding = update.base.layout, self._encoding
         upload, exponents, squares = UploadFormat(layout, encoding), [], 0.0
         for section in upload.sections:

@@ -27,7 +27,7 @@ class Violation(StrEnum):
     OTHER_BASE = "other_base"
     """The list is for a different round or global model, or for other terms, than this worker trained for."""
     OTHER_MEMBERS = "other_members"
-    """The sum would not have the members that this worker requires: all of its group, or those of an earlier sum from the same model."""
+    """The sum's members are not the ones that this worker requires: its whole group, or those of an earlier sum from the same model."""
     OTHER_WORK = "other_work"
     """The number of epochs is outside the range that all members have signed."""
     SMALL_SUM = "small_sum"

@@ -1,8 +1,8 @@
-"""What a member remembers about earlier sums.
+"""A member's durable record of the sums that it has taken part in.
 
 Training and evaluation are deterministic. Two sums from the same global model that differ by one member would therefore reveal that
-member's values exactly, whatever rounds the coordinator claims that they belong to. So would two sums in which only one member has
-trained for a different number of epochs.
+member's values exactly, no matter which rounds the coordinator assigns them to. So would two sums in which only one member trained for a
+different number of epochs. A member uses this record to refuse both.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 UPDATES = ""
-"""What a sum of updates adds up. A sum of metrics is named after its metric."""
+"""The name of a sum of updates in the history. A sum of metrics has the name of its metric."""
 _EPOCHS = "epochs"
 _END = ";"
 _LINE = re.compile(f"^([0-9a-f]{{32}}) (.+){_END}$", re.MULTILINE)
-"""A line that a crash has cut short lacks its end. Nothing was done on its basis."""
+"""Matches only complete lines. One that a crash cut short can be ignored, because the worker never acted on it."""
 
 
 class SumHistory:

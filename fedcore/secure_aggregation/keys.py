@@ -31,7 +31,7 @@ class Secret:
 
     raw: bytes
     _exchanged: dict[str, bytes] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """The shared secrets by the other's public key. Several steps of a sum derive keys from the same one."""
+    """Cache of shared secrets, by the other member's public key. Several steps of a sum derive keys from the same one."""
 
     @classmethod
     def from_root(cls, root: bytes, purpose: str) -> Secret:

@@ -1,4 +1,4 @@
-"""The coordinator's sums of masked updates, and the mean that they stand for once they are unmasked."""
+"""Add up masked updates at the coordinator, and compute their mean once the sums are unmasked."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class MaskedMean:
                 yield memory[: section.byte_offset(start + count) - section.byte_offset(start)]
 
     def load(self, read_at: ReadAt, updates: Sequence[tuple[int, str, int]]) -> None:
-        """Continue with the bytes of `dump`. ``updates`` has the index, the name and the samples of each worker in the sums."""
+        """Restore the sums from the bytes of `dump`. ``updates`` has the index, name and sample count of each worker in them."""
         groups = sorted({self._group_of[index] for index, _, _ in updates})
         self._add([(group, read_at, position * self._upload.size_bytes) for position, group in enumerate(groups)])
         self.updates += [(index, samples) for index, _, samples in updates]
@@ -173,7 +173,7 @@ class MaskedMean:
         return self._pieces(sorted(self._sums))
 
     def compare(self) -> list[Comparison]:
-        """Compare the mean of each group with that of the others. Each worker gets the numbers of its group."""
+        """Compare the mean of each group with that of the others. Every worker is reported with its group's result."""
         means = []
         for group in sorted(self._sums):
             body = bytearray()

@@ -34,11 +34,11 @@ class MemberState(Message):
     """State that must survive a worker restart, so that the worker never reuses a secret or reveals both of a member's secrets."""
 
     context: SumContext | None = None
-    """What the latest keys are for."""
+    """The sum that the latest keys were made for."""
     root: Hex = "0" * 64
-    """The root secret from which they were derived."""
+    """The root secret from which those keys are derived."""
     exponents: tuple[int, ...] | None = None
-    """The exponents of the update for which they were made; None if they are only for metrics."""
+    """The exponents of the update that those keys mask; None if they mask only metrics."""
     is_empty: bool = False
     """Whether that update changes nothing."""
     cohort: SumCohort | None = None
@@ -46,11 +46,11 @@ class MemberState(Message):
     signed: str = ""
     """The most recently signed list of included members."""
     signed_rounds: Mapping[str, int] = Field(default_factory=dict)
-    """By run: the last round for which such a list was signed."""
+    """For each run, the last round in which this worker signed such a list."""
     rollbacks: Mapping[str, int] = Field(default_factory=dict)
-    """By run: the number of the last rollback for which that round was lowered."""
+    """For each run, the number of the last rollback that this worker has accepted."""
     draws: Mapping[str, tuple[int | None, int]] = Field(default_factory=dict)
-    """By run: `Trust.draw`. If it changed after a restart, the same update could end up in the sums of two groups."""
+    """`Trust.draw` for each run. If it changed after a restart, the same update could end up in the sums of two groups."""
 
     @model_validator(mode="before")
     @classmethod
@@ -98,7 +98,7 @@ class Trust:
 
 
 class _Received(NamedTuple):
-    """What a member has sent to this one."""
+    """The decrypted shares and exponents that another member has sent to this one."""
 
     pair: bytes
     own: bytes
@@ -160,12 +160,15 @@ class Member:
         return round_number <= self._state.signed_rounds.get(run, 0) and rollbacks > self._state.rollbacks.get(run, 0)
 
     def roll_back(self, run: str, round_number: int, rollbacks: int) -> None:
-        """Allow one more sum for each round from this one on. A sum from a global model that is not new still needs the same members."""
+        """Accept a rollback, which allows one more sum for each round from this one on.
+
+        A sum from a global model that has been used before must still have the same members.
+        """
         state = self._state
         self._keep(signed="", signed_rounds={**state.signed_rounds, run: round_number - 1}, rollbacks={**state.rollbacks, run: rollbacks})
 
     def required_members(self, context: SumContext) -> tuple[int, ...]:
-        """Return the only members with whom this worker adds up its update, or an empty tuple if any large enough sum will do."""
+        """Return the exact set of members that this worker requires in a sum, or an empty tuple if any large enough set will do."""
         return self._history.members(context.base) or (tuple(self._group(context)) if self._trust.all_members else ())
 
     def offer(self, context: SumContext, root: bytes, exponents: Sequence[int] | None = None, *, is_empty: bool = False) -> KeyOffer:
@@ -204,7 +207,7 @@ class Member:
         return encrypted, sign(self._key, cohort.shares_text(self._index, encrypted))
 
     def mask_metrics(self, metrics: Mapping[str, tuple[float, int] | Statistic], holders: Mapping[str, Collection[int]]) -> dict[str, str]:
-        """Return metrics, given by value and weight or as statistics, each masked with the pairwise masks of its other holders.
+        """Mask each metric with the pairwise masks of its other holders. A metric is given as (value, weight), or as a statistic.
 
         Call it after `share`. A metric is left out if its holders are too few to hide it, or differ from those of an earlier sum for the
         same global model.
@@ -377,7 +380,7 @@ class Member:
 
     @property
     def _scales(self) -> bytes:
-        """The exponents after a salt, without which their hash would reveal them."""
+        """A salt followed by the exponents. Without the salt, their hash would reveal them to a brute-force search."""
         return derive(bytes.fromhex(self._state.root), "salt") + pack_exponents(self._state.exponents or ())
 
     def _secret(self, purpose: str) -> Secret:

@@ -54,10 +54,10 @@ def metric_name(summed: str) -> str:
 
 
 def name_sums(names: Collection[str]) -> dict[str, str]:
-    """Return, for each of a worker's metrics, the sum that it counts as. Such a sum has only one set of holders for a global model.
+    """Map each of a worker's metrics to its name in the `SumHistory`, which allows one set of holders per name and global model.
 
-    Statistics overlap: F1 and recall have the same counts, from which accuracy follows. Two of them with different holders would reveal
-    their difference, so they count as one sum, unless all are plain means.
+    Statistics overlap: F1 and recall share the same counts, which also determine accuracy. Summing two of them over different holders would
+    reveal the difference, so all statistics share one name, unless all are plain means.
     """
     overlap = any(name.startswith(STATISTIC) and not name.startswith(f"{STATISTIC}ratio/") for name in names)
     return {name: STATISTIC if overlap and name.startswith(STATISTIC) else name for name in names}

@@ -72,7 +72,7 @@ class SecureRounds(RoundProtocol):
     """
 
     evaluates_once = True
-    """Members join no second sum for a round, and two sums that differ by one worker would reveal its values."""
+    """Members refuse a second sum for a round, because two sums that differ by one worker would reveal its values."""
 
     def __init__(self, state: SharedState, held: HeldSum | None = None, rollbacks: int = 0) -> None:
         super().__init__(state)
@@ -114,7 +114,7 @@ class SecureRounds(RoundProtocol):
 
     @property
     def requirement(self) -> str:  # type: ignore[override]  # it is only read
-        """Why a job fails although enough workers remain."""
+        """The explanation in a job's end message if enough workers remain, but they cannot form a sum."""
         return self._describe_demand() or "secure aggregation needs them"
 
     def check_worker(self, hello: Hello) -> msg.Fault | None:
@@ -138,7 +138,7 @@ class SecureRounds(RoundProtocol):
         """Sample whole groups: those that fill the sample size, and as many more as a quorum needs."""
         state = self.state
         if not current.participants:
-            self._offers, self._blocked_by = {}, ""  # those of the last round
+            self._offers, self._blocked_by = {}, ""  # forget the previous round
         if not state.samples_workers:
             return super().sample(current, now)
         sampled: list[Worker] = []
@@ -154,11 +154,11 @@ class SecureRounds(RoundProtocol):
         return sampled
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
-        """Tell the worker if it may have helped to unmask a sum of this round before."""
+        """Add the number of rollbacks, since the worker may already have helped to unmask a sum of this round."""
         return order.model_copy(update={"rollbacks": self._rollbacks}) if self._rollbacks else order
 
     def check_open(self, current: Round) -> None:
-        """Record why a round stays open although all workers that it has asked and can reach have answered."""
+        """If the round is stuck although every reachable participant has answered, record why. This never ends the job."""
         state = self.state
         live = (current.participants.get(worker.index) for worker in state.members.live())
         if self._demands and all(one is None or one.answered is not None for one in live):
@@ -168,7 +168,7 @@ class SecureRounds(RoundProtocol):
                 state.record(SumBlocked(round=current.number, reason=reason))
 
     def _describe_demand(self) -> str:
-        """Name a worker that joins no sum without others that have not answered."""
+        """Describe a worker that insists on members who have not answered, or return "" if there is none."""
         counted = set() if self.state.round is None else set(self.state.round.counted)
         for index, members in sorted(self._demands.items()):
             if absent := [f"worker-{other}" for other in members if other not in counted]:
@@ -177,7 +177,7 @@ class SecureRounds(RoundProtocol):
         return ""
 
     def count_usable(self, indexes: Collection[int]) -> int:
-        """Return the number of these workers, without those that cannot form a masked sum in their group."""
+        """Return how many of these workers can be part of a masked sum in their group."""
         among, demands = set(indexes), self._demands if self.state.round_open else {}
         return sum(len(group.members(among, demands)) for group in self._groups)
 
@@ -212,7 +212,7 @@ class SecureRounds(RoundProtocol):
         return "" if is_valid else "it is not signed with the key of this worker for the open round, its global model and the job's terms"
 
     def judge(self, worker: Worker, report: UpdateReport | None, *, upload: bool) -> Result | None:
-        """Accept weights only when the sum asks for them, and no offer from a worker that has repeatedly spoiled a sum."""
+        """Accept an upload only when the sum is waiting for it. Refuse key offers from a worker that has repeatedly made a sum fail."""
         if not upload:
             participant = None if self.state.round is None else self.state.round.participants.get(worker.index)
             return Result.STALE if participant is not None and participant.answered is Answered.EXHAUSTED else None
@@ -224,7 +224,7 @@ class SecureRounds(RoundProtocol):
         return Result.ACCEPTED
 
     def accept(self, worker: Worker, event: msg.SubmitUpdate, weight: int, arrived: float) -> None:
-        """Take a key offer, or a masked update."""
+        """Accept a key offer or, once the sum has started, a masked update."""
         assert event.report.sum is not None
         if self.sum is None:
             self._offers[worker.index] = event.report.sum
@@ -307,7 +307,7 @@ class SecureRounds(RoundProtocol):
         return Aggregate(self._outcome, masked) if progress is SumProgress.IS_OPEN else None
 
     def _collect_again(self, current: Round, masked: SecureSum, now: float) -> None:
-        """Ask for new keys. Workers that have trained send them at once."""
+        """Abandon the sum, and reopen the round for new keys. Workers that have already trained send them at once."""
         _take_metrics(current, masked)
         current.begin_again()
         lost = masked.missing - {worker.index for worker in self.state.members.live()}
@@ -318,7 +318,7 @@ class SecureRounds(RoundProtocol):
         self.state.enter(Stage.OPEN, now)
 
     def _hold(self, current: Round, masked: SecureSum) -> None:
-        """Fix the list of the updates that count, record them, and store the sum."""
+        """Freeze the list of included updates, record their events, and have the sum stored."""
         masked.fix()
         _take_metrics(current, masked)
         masked.statistics.clear()
@@ -381,7 +381,10 @@ def _take_metrics(current: Round, masked: SecureSum) -> None:
 
 
 def _as_evaluations(masked: SecureSum) -> dict[int, ClientMetrics]:
-    """Return the validation metrics of a masked sum as if each member had reported its group's value, and the first one its statistic."""
+    """Convert the validation metrics of a masked sum to per-member evaluations, which the engine can pool as usual.
+
+    Every member gets its group's mean. A group's statistic is assigned to its first holder only, so that it is counted once.
+    """
     evaluations: dict[int, ClientMetrics] = {}
     for index, own in masked.unmask_metrics().items():
         for name, (samples, mean) in own.items():

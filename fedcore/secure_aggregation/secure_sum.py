@@ -52,7 +52,7 @@ _MAX_DAMAGED = 3
 
 
 class SumProgress(Enum):
-    """The outcome of the answers so far."""
+    """What the coordinator should do next, given the answers so far."""
 
     WAITS = auto()
     NEEDS_NEW_KEYS = auto()
@@ -73,10 +73,10 @@ class GroupSum:
     metric_weights: dict[str, dict[int, int]]
     """By metric: the samples of each of its holders."""
     needs_all: bool = False
-    """Whether a member joins only a sum of exactly these members."""
+    """Whether some member insists that the sum includes all of these members."""
 
     def among(self, indexes: Collection[int]) -> tuple[int, ...]:
-        """Return those of these workers that are members."""
+        """Return the given workers that are members of this group's sum."""
         return tuple(index for index in self.cohort.by_index if index in indexes)
 
     def is_enough(self, indexes: Collection[int]) -> bool:
@@ -90,7 +90,7 @@ class SecureSum:
 
     parts: list[GroupSum]
     encrypted_shares: dict[int, dict[int, str]] = field(default_factory=dict)
-    """By index of the sender, then of the receiver."""
+    """The encrypted shares, by index of the sender and then of the receiver."""
     metrics: dict[int, dict[str, str]] = field(default_factory=dict)
     """Masked metrics by sender index, then by name."""
     statistics: dict[int, dict[str, str]] = field(default_factory=dict)
@@ -98,7 +98,7 @@ class SecureSum:
     uploaded: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """The exponents of each masked update, by index."""
     complaints: dict[int, list[int]] = field(default_factory=dict)
-    """By index of the receiver: the members whose encrypted shares reached it intact, but are invalid."""
+    """For each receiver, the senders whose encrypted shares arrived intact but are invalid."""
     damaged: dict[int, int] = field(default_factory=dict)
     """By index: how many messages to or from a member were damaged in transit."""
     unable: list[int] = field(default_factory=list)
@@ -150,7 +150,7 @@ class SecureSum:
 
     @property
     def step(self) -> SumStep:
-        """What members do now."""
+        """The current step."""
         if len(self.encrypted_shares) < sum(len(part.cohort.members) for part in self.parts):
             return SumStep.SHARE
         if not self.counted:
@@ -244,7 +244,7 @@ class SecureSum:
 
     @property
     def culprits(self) -> set[int]:
-        """Members to blame if this attempt fails. One complaint is word against word, so it takes two to blame a sender."""
+        """The members to blame if this attempt fails. A single complaint could be a lie, so it takes two to blame a sender."""
         blamed = {sender for sender, count in Counter(chain.from_iterable(self.complaints.values())).items() if count > 1}
         excused = {index for index, accused in self.complaints.items() if blamed.issuperset(accused)}
         return blamed | self._dissenters | (set(self.unable) - excused)
@@ -262,7 +262,7 @@ class SecureSum:
         self.unable.clear()
 
     def unmask_metrics(self) -> dict[int, dict[str, tuple[int, float]]]:
-        """Return for each member and metric its samples and the mean of its group, where all holders have answered."""
+        """Return (own samples, group's mean) by member and metric. A metric is included only if all its holders have answered."""
         opened: dict[int, dict[str, tuple[int, float]]] = {}
         for part in self.parts:
             for name, weights in part.metric_weights.items():
@@ -274,7 +274,7 @@ class SecureSum:
         return opened
 
     def unmask_statistics(self) -> Iterator[tuple[str, dict[int, int], Statistic]]:
-        """Yield the name, the samples of each holder and the sum of each group's statistics, where all holders have answered."""
+        """Yield (name, samples by holder, summed statistic) for each statistic of each group, if all its holders have answered."""
         for part in self.parts:
             for name, weights in part.metric_weights.items():
                 elements = [self.statistics.get(index, {}).get(name, "") for index in weights]
@@ -299,7 +299,7 @@ class SecureSum:
         return True
 
     def progress(self, live: Collection[int], required: int, *, in_time: bool) -> SumProgress:
-        """Return what follows now.
+        """Return what the coordinator should do next.
 
         Parameters
         ----------
