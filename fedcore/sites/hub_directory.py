@@ -30,20 +30,22 @@ if TYPE_CHECKING:
     from fedcore.spec.loading import Draft
 
 _VALID = timedelta(days=3650)
-"""The certificate outlasts any study. Only the sites of this hub trust it, and they check the hub's key too."""
+"""Validity of the hub's certificate, chosen to outlast any study. That is safe because only this hub's sites trust it, and they check the
+hub's key too.
+"""
 _CLOCK_ERROR = timedelta(days=2)
 """How far a site's clock may be behind."""
 
 
 class _Record(Model):
-    """What the directory remembers of its invitations."""
+    """The hub's record of its address and of the invitations that it has issued."""
 
     address: str
     gateway_key: str
     project: str
     """Folder of the job file, from which a strategy is imported."""
     invitations: tuple[str, ...]
-    """Their fingerprints."""
+    """Fingerprints of the invitations that were issued."""
 
 
 class HubDirectory:
@@ -67,7 +69,7 @@ class HubDirectory:
         ca_file: Path | None = None,
         update: bool = False,
     ) -> Invitation:
-        """Create the directory, and write the invitation into the current one. Nothing is written if an argument is invalid.
+        """Create the hub's directory, and write the invitation to the working directory. Nothing is written if an argument is invalid.
 
         Parameters
         ----------
@@ -171,7 +173,7 @@ class HubDirectory:
         return record
 
     def _to_serve(self, data: dict[str, Any], project: Path, *, keep_sites: bool, on_cluster: bool) -> dict[str, Any]:
-        """Return the job for this directory. ``keep_sites`` takes over the keys and suspensions of the job that is there."""
+        """Return the job that the hub serves. With ``keep_sites``, carry over the sites' keys and suspensions from the previous job."""
         served = copy.deepcopy(data)
         task = served["spec"]["task"]
         if task.get("initialWeights") and not on_cluster and "://" not in task["initialWeights"]:
@@ -251,7 +253,7 @@ def _with_code(draft: Draft, project: Path) -> dict[str, Any]:
 
 
 def _to_send(data: dict[str, Any]) -> dict[str, Any]:
-    """Return the job without what concerns only the organizer's machines. A pod template may even contain a password."""
+    """Return the job for the invitation, without the organizer's deployment settings. A pod template may even contain a password."""
     spec = {name: value for name, value in data["spec"].items() if name != "coordinator"}
     spec["workers"] = {name: value for name, value in spec["workers"].items() if name not in {"template", "data"}}
     return {**data, "metadata": {"name": data["metadata"]["name"]}, "spec": spec}

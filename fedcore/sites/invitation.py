@@ -1,6 +1,6 @@
 """The two files that set up a job with sites: the organizer's invitation, and each site's reply. Neither contains a secret.
 
-A checksum finds damage. Against forgery, people compare the fingerprints that the commands print.
+A checksum detects accidental damage. To detect forgery, people compare the fingerprints that the commands print.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Letter(Model):
         return {"kind": f"fedcore {self.KIND}", **self.model_dump(mode="json", by_alias=True)}
 
     def text(self) -> str:
-        """Return the file. Changes to its white space, as by a mail program, do no harm."""
+        """Return the file's content. The fingerprint ignores white space, so reformatting by a mail program does no harm."""
         return json.dumps({**self._content(), "fingerprint": self.fingerprint}, indent=2) + "\n"
 
     @classmethod
@@ -102,7 +102,7 @@ def _checksum(content: dict[str, Any]) -> str:
 
 
 class Invitation(_Letter):
-    """All that a site needs to find the hub, to recognize it, and to write its policy."""
+    """Everything that a site needs to reach the hub, to authenticate it, and to write its own policy."""
 
     KIND: ClassVar[str] = "invitation"
 

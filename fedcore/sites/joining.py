@@ -44,7 +44,7 @@ def join_job(
     metrics : sequence of str
         Metrics that may leave the site.
     update : bool
-        Whether an existing policy may be changed. It keeps all settings that the invitation has no say in.
+        Whether an existing policy may be changed. Settings that the invitation does not determine are kept.
 
     Returns
     -------
@@ -69,7 +69,7 @@ def join_job(
     if site.public_key is not None and not (key.exists() and public_text(read_site_key(key)) == site.public_key):
         raise ValueError(f"the invitation has a key for {name} that is not in {key}; join where that key is, or ask for a new invitation")
     offer = Offer.of(job.spec, site, uid="0", name=job.name, coordinator_key="")
-    # Named after its content, so that it never replaces that of another hub.
+    # Name the file after its content, so that it never replaces another hub's certificate authority.
     authority = f"hub-{show_fingerprint(invitation.certificate_authority).replace(' ', '')[:16]}.pem"
     hub = {"url": invitation.address, "key": invitation.hub_key} | ({"caFile": authority} if invitation.certificate_authority else {})
     before = load_settings(policy, SitePolicy).model_dump(mode="json", by_alias=True, exclude_unset=True) if policy.exists() else None
@@ -94,7 +94,7 @@ def join_job(
 
 
 def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path | None, metrics: Sequence[str]) -> dict[str, Any]:
-    """Return a policy with the hub, and with a rule for the job that builds on the one that applied so far."""
+    """Return the policy with the hub added, and with a rule for this job that is based on the rule that matched it before."""
     rules = policy.get("jobs", [])
     position = next((position for position, rule in enumerate(rules) if fnmatchcase(offer.name, rule["name"])), len(rules))
     rule = dict(rules[position]) if position < len(rules) else {}

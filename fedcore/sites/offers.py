@@ -46,14 +46,14 @@ class Partner(_Message):
 
 
 class CohortTerms(_Message):
-    """With whom a site's updates are added up. An approval pins all of it."""
+    """The partners with whom a site's updates are summed. A site's approval covers every field."""
 
     workers: int = Field(ge=1, le=MAX_WORKERS)
     """Number of slots in the job. Those that belong to no site are the organizer's."""
     sites: tuple[Partner, ...]
     """All sites, including the one that gets the offer."""
     smallest: int
-    """The fewest organizations that a sum can have."""
+    """The minimum number of organizations in a sum."""
     min_epochs: float
     per_round: int | None = Field(None, ge=1)
     """Number of workers that a round samples, if not all of them."""
@@ -81,7 +81,7 @@ class CohortTerms(_Message):
 
     @property
     def fingerprint(self) -> str:
-        """What the sites read to each other to verify that all of them were given the same keys."""
+        """A short checksum that the sites compare, for example by phone, to verify that all were given the same keys."""
         return show_fingerprint(json.dumps([self.workers, sorted((one.name, one.indexes, one.public_key or "") for one in self.sites)]))
 
     @property
@@ -162,9 +162,9 @@ class Offer(_Message):
         return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
 
     def lists(self, site: str, public_key: str) -> bool:
-        """Return whether exactly the offered slots have this site's name and key among the partners, if there are any.
+        """Return whether the list of partners gives this site its own key and exactly the offered slots. True if there is no list.
 
-        Otherwise, sites with the same fingerprint could still share a false key for one of them.
+        Comparing fingerprints is not enough: all sites could have been given the same false key for one of them.
         """
         if self.cohort is None:
             return True

@@ -44,9 +44,9 @@ if TYPE_CHECKING:
     from fedcore.sites.offers import Offer
 
 REFUSED = str(PublicCause.POLICY)
-"""This is all that the coordinator learns. The details are in the site's own log and audit log."""
+"""The only explanation of a refusal that the coordinator gets. The details are in the site's own log and audit log."""
 _TOO_FEW_SAMPLES = "it has fewer samples than data.minSamples in the policy"
-"""Unlike `REFUSED`, this is no fault of the coordinator, so the job needs no new approval."""
+"""Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved again."""
 REGRESSION, BOOSTING = "fedcore.models.regression:task", "fedcore.models.boosting:BoostingTask"
 _SUMS = "sums"
 """The method of `fedcore.tasks.statistics`."""
@@ -427,7 +427,7 @@ class PolicyGuard:
         self._samples_unknown = False
         """Whether `min_samples` could not be checked at registration, and applies to each report instead."""
         self._calls: set[str] | None = None
-        """A line for each request that this worker has answered: run, method, round and checksum."""
+        """One line for each request that this worker has answered, with its run, method, round and checksum."""
         self._calls_file = None if options.state_dir is None else options.state_dir / f"{options.site or 'worker'}-{options.index}.calls"
         self._names = {"job": options.job, "id": options.job_id or None, "index": options.index}
         if options.policy is None:
@@ -513,7 +513,8 @@ class PolicyGuard:
 
     def check_run(self, welcome: Welcome, *, relay: bool = False) -> None:
         """Stop the worker if a different run has started at the same address, because the approval applied only to the previous run."""
-        if (self._policy is not None or relay) and welcome.run_id != self._run:  # devices may have policies, and know the old run
+        # A relay stops too, because its devices may have policies and still know the old run.
+        if (self._policy is not None or relay) and welcome.run_id != self._run:
             raise WorkerExitError(ExitStatus(ExitReason.LEFT, "the coordinator has started a different run"))
 
     def check_order(self, order: TaskOrder) -> None:
@@ -530,7 +531,9 @@ class PolicyGuard:
             self._refuse(self._rule.check_work(order.baseline.epochs, order.baseline.rounds))
 
     def check_call(self, method: str, round_number: int, request: memoryview, reply_bytes: int | None) -> None:
-        """Count a strategy's request, also across restarts. ``reply_bytes`` is None if the reply has the size of the request.
+        """Count a strategy's request against its method's limits. The count survives restarts.
+
+        ``reply_bytes`` is None if the reply has the size of the request.
 
         Raises
         ------
@@ -602,7 +605,7 @@ class PolicyGuard:
         """
         if self._policy is not None:
             report = self._apply(self._policy.reveal, report, masked=masked)
-        elif masked or self._has_demands:  # without a policy, nothing allows these
+        elif masked or self._has_demands:  # only a policy can allow sending scores in the clear
             statistics = {name: text for name, text in report.statistics.items() if masked or not reveals_scores(text)}
             report = report.model_copy(update={"statistics": statistics, "scores": ()})
         if self._policy is not None and self._policy.audit is not None:

@@ -54,31 +54,32 @@ if TYPE_CHECKING:
 JOBS = "jobs.json"
 """The offered jobs and their states, as shown by ``fedcore site jobs``."""
 STALE = "jobs.stale"
-"""Exists while there is no room to update `JOBS`. It is empty, so it can be created on a full disk."""
+"""A marker file that exists while `JOBS` cannot be updated. It is empty, so it can be created on a full disk."""
 APPROVALS = "approvals.json"
 """The site's approvals by job ID, as written by ``fedcore site approve``."""
 AUDIT = "audit.jsonl"
 REPORT = "report.json"
 EARLIER_MODEL = "earlier-model.safetensors"
-"""What was the final model until the run was continued."""
+"""The previous final model of a run that has been continued."""
 _POLL_SECONDS = 5.0
 """Interval between polls of a hub."""
 _LOOK_SECONDS = 1.0
 """Interval between checks of the site's files."""
 _SCAN_SHARE = 0.05
-"""Largest share of the time that is spent looking for changes in a project, which may have a million files of data."""
+"""Maximum fraction of the time that is spent scanning a project for changes. A project may contain a million data files."""
 _CODE_CHANGED = "the installed code has changed since it was approved"
 _DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
 _ROLLED_BACK = "the coordinator says that it has to repeat rounds"
 _KILL_SECONDS = 25.0
-"""Time that workers have to stop. It is longer than they take, and shorter than the 30 s that Kubernetes and systemd grant."""
+"""How long workers have to stop before they are killed. It exceeds their drain time, but not the 30 s that Kubernetes and systemd grant."""
 _RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60)
 """A worker is restarted as long as the job is offered, because the cause may be on the organizer's side, or be fixed at the site."""
 _RECOVERED_SECONDS = 30.0
 """A job counts as paused until its restarted worker has run for this long."""
 _PRIVATE_ATTEMPTS = 3
-"""How often a worker with differential privacy trains for the same round before someone has to look, because each time spends budget."""
-_DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
+"""How many times a worker with differential privacy may train for the same round before the job needs a new approval. Each attempt spends
+budget.
+"""
 _UNRECORDED = 1000
 """Maximum number of decisions that are kept in memory until the audit log can be written again."""
 
@@ -117,9 +118,9 @@ class PauseReason(NamedTuple):
     """Why a site cannot take part for the moment."""
 
     public: str
-    """What the organizer is told: one of a few fixed sentences."""
+    """The explanation for the organizer: one of a few fixed sentences."""
     detail: str
-    """What stays at the site."""
+    """The details, which stay at the site."""
 
     @classmethod
     def of_write(cls, error: OSError, path: Path, cause: PublicCause) -> PauseReason:
@@ -158,7 +159,7 @@ class SiteDecision(NamedTuple):
     """The site's decision on a job."""
 
     state: Literal["approved", "refused", "waiting"]
-    """``waiting``: for an approval."""
+    """``waiting`` means that the job needs an approval."""
     why: str = ""
     rule: JobRule | None = None
 
@@ -219,7 +220,7 @@ def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str, fold
 
 
 def _roster_file(folder: Path, cohort: CohortTerms) -> Path:
-    """Return a name that depends on the keys, so that other partners give another policy."""
+    """Return the roster's path. It contains a hash of the keys, so that a change of partners also changes the policy."""
     return folder / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"
 
 
@@ -250,14 +251,14 @@ class _HubWatcher(threading.Thread):
         super().__init__(name="hub", daemon=True)
         self.hub = hub
         self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
-        """The offers, or None and why there are none."""
+        """(offers, "") after a successful poll, and (None, error) after a failed one."""
         self.refused: Mapping[str, str] = {}
         self._code: Mapping[str, str] = {}
         self._news = threading.Event()
         self._settings = settings
         self._client = HttpClient(hub.url + HUB_PATH, settings.ca_file or hub.ca_file)
         self._told: set[str] = set()
-        """Jobs whose coordinators have last heard that the site does not take part."""
+        """UIDs of the jobs whose coordinators were last told that the site does not take part."""
 
     def report_code(self, code: Mapping[str, str]) -> None:
         """Set `SiteReport.code`, and poll at once if it has changed, because no worker starts before the hub has compared it."""
@@ -279,7 +280,7 @@ class _HubWatcher(threading.Thread):
             self._news.clear()
 
     def _tell_coordinator(self, offer: Offer) -> None:
-        """Say why the site does not take part to a coordinator that is not the hub itself."""
+        """Tell a job's coordinator why the site does not take part. This is needed if the coordinator is not the hub itself."""
         refused = {uid: reason for uid, reason in self.refused.items() if uid == offer.uid}
         client = HttpClient(self.hub.url + offer.path, self._settings.ca_file or self.hub.ca_file)
         try:
@@ -308,24 +309,24 @@ class _Job:
     offer: Offer
     files: ApprovedFiles = field(default_factory=ApprovedFiles)
     installed: str = ""
-    """Checksum of those files."""
+    """Checksum of ``files``."""
     unreadable: str = ""
-    """Why they cannot be read."""
+    """Why the project's files cannot be read, if they cannot."""
     code: str = ""
     """What the hub is told about the task's files, as JSON; empty unless the policy allows the job."""
     compared: bool = False
-    """Whether that is known to be the code that the job expects."""
+    """Whether the site's code is known to match the code that the job expects."""
     scanned: object = None
     """The entrypoint and the site's own files at the last scan of the project."""
     next_scan: float = 0.0
     """Monotonic time before which the project is not scanned again, unless ``scanned`` changes."""
     offered: bool = True
-    """Whether the hub answers and still offers it. Otherwise no worker is started."""
+    """Whether the hub is reachable and still offers the job. If not, no worker is started."""
     state: str = ""
     """State according to the last decision, ``paused`` or ``ended``."""
     why: str = ""
     public: str = ""
-    """Why the site does not take part, as far as the organizer may know."""
+    """Why the site does not take part, in the words that the organizer may see."""
     failures: dict[int, PauseReason] = field(default_factory=dict)
     """By index: why a worker has failed, until it has recovered."""
     unwritable: PauseReason | None = None
@@ -333,17 +334,20 @@ class _Job:
     result: str = ""
     """How the job has ended, as its coordinator has told a worker."""
     just_ended: bool = False
-    """Whether the hub's next answer may be older than that."""
+    """Whether the job ended so recently that the hub's next answer may not reflect it yet."""
     reopened: bool = False
-    """Whether the job has been taken up again only to fetch its model. That is tried once each time that it is offered."""
+    """Whether the job was reopened only to fetch its final model. That is tried once each time that the delivery is offered."""
     restarts: int = 0
-    """`Offer.restarts` when a worker was last started, or when the hub said that the job has ended. A higher number continues the job."""
+    """The value of `Offer.restarts` when a worker was last started, or when the hub reported the end. A higher value in an offer means that
+    the job was continued.
+    """
     deviated: float = 0.0
     """When a worker last refused what the coordinator asked for, in seconds since 1970."""
     rollbacks: dict[int, str] = field(default_factory=dict)
-    """By index: the rollback that a worker has refused. It is not started again without an approval, which then covers that."""
+    """The rollback that each worker has refused, by index. The worker restarts only after a new approval, which then covers that rollback.
+    """
     wasteful: str = ""
-    """Set if the job instead needs approval since then because its retries have spent privacy budget."""
+    """The reason, if the job needs a new approval because retries have spent privacy budget, rather than because of a refusal."""
     policy: str = ""
     """The policy of its workers, as JSON; empty if none may run."""
     relay: RelaySettings | None = None
@@ -415,7 +419,7 @@ class SiteRunner:
                         self._log_problem("site_stuck", "")
 
     def _log_problem(self, event: str, error: str, **more: Any) -> None:
-        """Log an error once for as long as it lasts. An empty one ends it."""
+        """Log an error unless it is the same as last time. An empty ``error`` marks the problem as resolved."""
         if error and error != self._problems.get(event):
             log_event(event, at="error", error=error, **more)
         self._problems[event] = error
@@ -543,7 +547,10 @@ class SiteRunner:
             job.state = job.why = job.result = job.policy = ""
 
     def _check_contested(self, job: _Job, offer: Offer) -> None:
-        """Warn the site if someone else uses its key. Its own workers can be refused only shortly after they start."""
+        """Warn the site if someone else uses its key.
+
+        Refusals count only while all its own workers have been running for a while, since those can be refused right after a restart.
+        """
         steady = time.monotonic() - 2 * _POLL_SECONDS
         running = job.supervisor.running_workers
         own = job.running and all(running.get(index, steady) < steady for index in job.offer.indexes)
@@ -690,7 +697,8 @@ class SiteRunner:
             job.wasteful = ""
         elif exited.exit_code and not job.supervisor.interrupted:
             index, pause_reason = _index(exited.name), PauseReason.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
-            if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:  # that follows each crash, and would hide its cause
+            # NAME_IN_USE follows every crash, and would hide its cause.
+            if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:
                 job.failures[index] = pause_reason
             if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
                 job.deviated = time.time()
@@ -790,7 +798,7 @@ class SiteRunner:
 
 
 _REASONS_FOR_HUB = {"refused": "the policy of the site does not allow it", "waiting": "it is waiting for approval at the site"}
-"""What the hub learns, by the state of a job."""
+"""The reason that is reported to the hub, by the state of a job."""
 
 
 def _index(worker: str) -> int:
