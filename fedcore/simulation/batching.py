@@ -1,7 +1,7 @@
 """Train simulated clients in batches (``simulation.batched``).
 
-Only the arithmetic of their training is done ahead, by `fedcore.tasks.batched`. Each client then goes through its usual life cycle, in
-which its task hands over the result.
+`fedcore.tasks.batched` computes the training of a whole batch in advance. Each client then goes through its usual lifecycle, in which its
+task returns the precomputed result instead of training.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 
 
 class Batching:
-    """The batched training of one process, in a job with this ``seed``."""
+    """Batched training in one process. ``seed`` is the job's seed."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self._trainer: BatchTrainer | None = None
         self._reasons: list[str] = []
-        """Why clients have trained in turn so far."""
+        """The reasons, so far, why clients could not be batched."""
 
     def check(self, client: Client) -> None:
         """Raise `WorkerExitError` unless a new client's task is a `TorchTask`."""
@@ -53,7 +53,10 @@ class Batching:
     def train_ahead(
         self, clients: Iterator[tuple[int, Client]], order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None
     ) -> Iterator[tuple[int, Client]]:
-        """Yield the same clients, with their indexes, as each becomes ready for `Client.train`, which takes the other arguments."""
+        """Train the clients in batches, and yield each (index, client) once its result is ready for `Client.train`.
+
+        The other arguments are the same as for that method.
+        """
         weights, extra = (file.tensors(), {}) if request is None else request.arguments()
         if request is not None and (extra or request.call.method != "train"):
             self._fall_back("the strategy sends extra arrays, or calls another method than train()", None)
@@ -77,7 +80,7 @@ class Batching:
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message, detail=str(error))) from error
 
     def complete(self, report: UpdateReport) -> UpdateReport:
-        """Add the time of this round's batches to the report, and the reasons why clients have trained in turn."""
+        """Add the time spent on this round's batches to the report, and the reasons why clients could not be batched."""
         seconds = 0.0
         if self._trainer is not None:
             seconds, self._trainer.seconds = self._trainer.seconds, 0.0

@@ -1,4 +1,4 @@
-"""Turn a job into a simulation: its workers become clients that a few processes train in turn (``fedcore run --simulate``)."""
+"""Turn a job into a simulation (``fedcore run --simulate``): its workers become clients, which a few processes train."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _WEEK = 604_800
 
 
 def simulate(draft: Draft, processes: int) -> None:
-    """Change a draft so that up to ``processes`` workers train its workers as clients. Errors in the draft are preserved.
+    """Rewrite a draft so that its workers become clients of up to ``processes`` worker processes. Errors in the draft are preserved.
 
     Deadlines and policies for slow workers are dropped, because a process's speed depends on its number of clients, and all clients are
     needed.

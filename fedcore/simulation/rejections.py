@@ -1,4 +1,7 @@
-"""Find simulated clients that were rejected or trained in turn in the workers' logs. With client-level privacy, no event mentions them."""
+"""Search the workers' logs for simulated clients that were rejected or could not be batched.
+
+With client-level privacy the logs are the only source, because no event may mention single clients.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def describe_rejections(logs: Path) -> str:
 
 
 def describe_unbatched(logs: Path) -> str:
-    """Return a warning if clients of a batched run have trained in turn, otherwise an empty string."""
+    """Return a warning if some clients of a batched run could not be batched, else ""."""
     total, example = _find(logs, _UNBATCHED)
     return f"simulated clients trained in turn, not in batches. For example, in {printable(example)}" if total else ""
 

@@ -48,10 +48,10 @@ class SimulatedRounds(Feature):
         self._progress_at = 0.0
         self._round = 0
         self._unbatched: list[str] = []
-        """The reasons for training in turn that were recorded."""
+        """The reasons for not batching that have already been recorded as events."""
 
     def check_worker(self, hello: Hello) -> Fault | None:
-        """Refuse a process that omits the samples of its clients if they are needed."""
+        """Refuse a process that does not report its clients' sample counts, if ``maxShare`` needs them."""
         given = hello.client_samples.count(",") + bool(hello.client_samples)
         is_complete = hello.index is not None and given == len(assigned_clients(self.state.spec, hello.index))
         if self._max_share is None or not hello.samples or is_complete:
@@ -59,7 +59,7 @@ class SimulatedRounds(Feature):
         return refuse("aggregation.maxShare needs the index of the worker and the samples of each of its simulated clients")
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
-        """Store the samples of the clients of a process, and tell it which clients it has."""
+        """Store the sample counts of a process's clients, and tell it which clients are its own."""
         spec = self.state.spec
         own = assigned_clients(spec, welcome.index)
         if self._max_share is not None and hello.samples:
@@ -75,7 +75,7 @@ class SimulatedRounds(Feature):
         return welcome.model_copy(update={"client_sums": sums})
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
-        """Sample the clients, and compute the weight cap from those that could register as workers."""
+        """Sample the round's clients, and compute the weight cap. Clients that are empty or exceed ``maxSamples`` do not affect it."""
         spec = self.state.spec
         self._sampled = sample_clients(spec, current.number) if self.state.needed is None else range(spec.clients)
         self._counts, self._progress_at, self._round = Counter(), current.opened_at, current.number
@@ -92,7 +92,7 @@ class SimulatedRounds(Feature):
         return order.model_copy(update={"clients": format_indexes(own)}) if order.kind in {TaskKind.EVALUATE, TaskKind.FINISH} else order
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:  # noqa: ARG002 - the signature of the hook
-        """Allow the samples of any number of clients, including none."""
+        """Allow the total sample count of any number of clients, including none."""
         return range(min(report.clients, 1), MAX_SAMPLES * self.state.spec.clients + 1)
 
     def on_progress(self, current: Round, now: float) -> None:
@@ -102,7 +102,7 @@ class SimulatedRounds(Feature):
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
     def on_accept(self, report: UpdateReport, weight: int) -> int:
-        """Count the clients behind an update, and record each new reason why some have trained in turn."""
+        """Count the clients behind an update, and record each new reason why some could not be batched."""
         for reason in report.unbatched:
             if reason not in self._unbatched and len(self._unbatched) < MAX_UNBATCHED:
                 self._unbatched.append(reason)
@@ -111,7 +111,7 @@ class SimulatedRounds(Feature):
         return weight
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Make the current global model the final one if no client contributes to the round, and some lack the privacy budget."""
+        """Stop training if no client has contributed to the round, and at least one declined because its privacy budget is spent."""
         spent = self._counts["clients_spent"]
         if not spent or current.samples or current.accepted < self.state.spec.workers.trainers:
             return None
@@ -130,7 +130,7 @@ class SimulatedRounds(Feature):
         return dict(+self._counts)
 
     def pin(self, changed: Spec) -> Spec:
-        """Keep the processes, because the state of each client stays with one of them."""
+        """Keep ``spec.workers`` unchanged, because each client's state stays with one process."""
         return changed.model_copy(update={"workers": self.state.spec.workers})
 
     def save(self) -> dict[str, Any]:
@@ -141,7 +141,7 @@ class SimulatedRounds(Feature):
         )
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the samples. With another number of processes, an index stands for other clients, so forget which updates counted."""
+        """Restore the sample counts. If the number of processes has changed, so have their clients: forget which updates counted."""
         if saved.get("replicas") != self.state.spec.workers.trainers:
             self.state.counted = {}
         self._unbatched = list(saved.get("unbatched", ()))
@@ -154,7 +154,10 @@ class SimulatedRounds(Feature):
 
 
 class SecretlySampledRounds(SimulatedRounds):
-    """With client-level privacy, a secret sample trains. The public one only evaluates, because metrics would reveal who was sampled."""
+    """A simulation with client-level privacy, in which a secret sample of clients trains.
+
+    A separate, public sample evaluates, because the metrics of the secret one would reveal who is in it.
+    """
 
     def __init__(self, state: SharedState, curator: Curator) -> None:
         super().__init__(state)

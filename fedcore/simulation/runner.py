@@ -1,8 +1,8 @@
-"""Train simulated clients in turn in one process (``spec.simulation``), and upload the exact sum of their updates.
+"""Train simulated clients one after another in one process (``spec.simulation``), and upload the exact sum of their updates.
 
-Each is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a worker. This process then does to each
-update what the coordinator would do: decode, validate, transform and add it. So the global model has the same bytes as with a worker for
-each client.
+Each one is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a worker. This process then treats each
+update as the coordinator would: it decodes, validates, transforms and adds it. The global model is therefore bit-identical to that of a job
+with one worker per client.
 """
 
 from __future__ import annotations
@@ -51,11 +51,13 @@ if TYPE_CHECKING:
 
 
 _KEPT_BYTES = 256 * 2**20
-"""Memory for the tasks that are kept in case their clients are sampled again."""
+"""Memory budget for caching tasks, in case their clients are sampled again."""
 _GARBAGE_BYTES = 64 * 2**20
-"""Further growth after which the garbage collector runs. Only it can free a dropped task that refers to itself."""
+"""Growth beyond that budget that triggers the garbage collector. Only it can free an evicted task that has reference cycles."""
 _GROUP_CLIENTS, _GROUP_BYTES = 16, 4 * 2**20
-"""Maximum number and size of the updates that wait to be added. Adding each one between two clients, with cold caches, is slower."""
+"""Maximum number and total size of the updates that are added together. Adding each one right after its training is slower, because the CPU
+caches are cold.
+"""
 
 
 class _Trained(NamedTuple):
@@ -88,7 +90,7 @@ class SimulatedClients:
         self._folder = temporary_state_dir() if options.state_dir is None else options.state_dir.absolute()
         self._workspace = Workspace()
         self._clients: OrderedDict[int, Client] = OrderedDict()
-        """The clients whose tasks are kept, the least recently used first."""
+        """The cache of clients, least recently used first."""
         self._empty: set[int] = set()
         self._refused: set[int] = set()
         self._fingerprint: str | None = None
@@ -200,7 +202,10 @@ class SimulatedClients:
         return reports
 
     def _discard_uncounted(self, order: TaskOrder) -> None:
-        """Roll back all clients if this worker's last sum has not counted. When they are sampled again, a later one may have."""
+        """Roll back all clients if this process's last sum was not aggregated.
+
+        This cannot wait until a client is sampled again, because a later sum may have been aggregated by then and would hide the gap.
+        """
         counted = last_counted(order)
         if self._trained_round is None or counted < self._trained_round:
             own = set(self._own)
@@ -209,13 +214,13 @@ class SimulatedClients:
                     StateStore(folder).discard_after(counted)
 
     def _each(self, indexes: Iterable[int]) -> Iterator[tuple[int, Client]]:
-        """Yield those of these clients that have training samples."""
+        """Yield (index, client) for each of these clients that has training samples."""
         for index in indexes:
             if self._client(index) is not None:
                 yield index, self._clients[index]  # without a reference that would keep it alive while the next one is created
 
     def _client(self, index: int) -> Client | None:
-        """Return a client, whose task is created unless it was kept; None if it has no training samples, or more than allowed."""
+        """Return a client from the cache, or create it. Return None if it has no training samples, or more than the job allows."""
         if index in self._empty or index in self._refused:
             return None
         if index not in self._clients:
@@ -273,7 +278,7 @@ class _PartialSum:
         self._budget = MemoryBudget(checked) if sums.clip is None else None
 
     def accept(self, index: int, contribution: Contribution, registered: int) -> str | None:
-        """Keep a client's update for `add_accepted`, or return why the coordinator would reject it."""
+        """Queue a client's update for `add_accepted` and return None, or return why the coordinator would reject it."""
         body, samples, codec = contribution.body, contribution.report.samples, self._pipeline.codec
         if body is None:
             return contribution.report.detail or contribution.report.declined
