@@ -101,7 +101,10 @@ def calibrate_noise(sampling_rate: float, steps: int, epsilon: float, delta: flo
 
 @lru_cache(maxsize=32)
 def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float) -> Any:
-    """Return what ``from_gaussian_mechanism`` of dp-accounting does, which spends seconds in a Python loop over the grid."""
+    """Return the privacy loss distribution of one step.
+
+    This equals ``from_gaussian_mechanism`` of dp-accounting, which takes seconds because it loops over the grid in Python.
+    """
     try:
         from dp_accounting.pld.pld_pmf import create_pmf_pessimistic_connect_dots_fixed_gap
         from dp_accounting.pld.privacy_loss_distribution import PrivacyLossDistribution

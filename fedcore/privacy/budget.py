@@ -38,7 +38,7 @@ class BudgetOptions:
     """Where a worker records its privacy spending, and the data owner's limit. See the options of ``fedcore worker``."""
 
     ledger: Path | None
-    """None if nothing outlives the process."""
+    """Path of the ledger; None if the worker has no persistent storage for one."""
     epsilon_ceiling: float | None
     """Set if the ledger belongs to the dataset and covers all jobs."""
     ceiling_delta: float
@@ -79,16 +79,17 @@ def open_budget(
 
 
 def public_count(records: int, patients: NDArray[np.intp] | None) -> int:
-    """Return the first two digits of the number of records, or of patients if this integer array of shape (records,) numbers them.
+    """Return the number of records, or of patients, rounded down to two significant digits.
 
-    It gets no noise. The number of records would reveal a patient who has many.
+    This count is published without noise. ``patients``, an integer array of shape (records,), numbers each record's patient from 0. If it
+    is given, patients are counted, because the number of records would reveal a patient who has many.
     """
     count = records if patients is None else int(patients.max()) + 1
     return count - count % int(10 ** max(len(str(count)) - 2, 0))
 
 
 class PrivacyBudget:
-    """What the workers that share a ledger may still spend in a job; see `open_budget`."""
+    """The remaining privacy budget of a job, for all workers that share a ledger. Create it with `open_budget`."""
 
     def __init__(
         self,
@@ -106,8 +107,8 @@ class PrivacyBudget:
         self._index = welcome.index if options.index is None else options.index
         self._records, self._patients = samples, patients
         self.samples = public_count(samples, patients)
-        """The reported sample count, which also determines the plan."""
-        reported = rounded(self.samples)  # epsilon reveals the sampling rate
+        """The sample count that the worker reports. The sampling rate and the noise are derived from it, not from the exact count."""
+        reported = rounded(self.samples)  # use the published count, because epsilon reveals the sampling rate
         self._batch_size = min(batch_size, reported, _MAX_BATCH_SIZE)
         self._rate = self._batch_size / reported
         self._path = _find_ledger(options)
@@ -198,7 +199,11 @@ class PrivacyBudget:
         return (GaussianSteps(sampling_rate=1, noise_multiplier=self._metrics_noise / math.sqrt(left), steps=1),) if left > 1e-12 else ()
 
     def _charged_to_job(self, charges: list[Charge]) -> float:
-        """Return the epsilon that counts against the job's budget. Without a ceiling, all runs count, or each would start at 0."""
+        """Return the epsilon that counts against the job's budget.
+
+        Without a ceiling, the charges of all runs in the ledger count. Otherwise the coordinator could reset the budget by naming a new
+        run.
+        """
         if other := {one.unit for one in charges} - {self._plan.unit}:
             raise AccountingError(f"this worker's ledger is for each {other.pop()}, so it bounds nothing for a {self._plan.unit}")
         if self._options.epsilon_ceiling is not None:

@@ -65,7 +65,9 @@ class Ledger:
 
 @contextmanager
 def open_ledger(path: Path) -> Iterator[Ledger]:
-    """Lock and read a ledger, creating the file if necessary but never its folder: an unmounted volume must not look unspent.
+    """Lock and read a ledger, creating the file if necessary.
+
+    Its folder is never created, so that a volume that is not mounted cannot pass for a dataset with an unspent budget.
 
     Raises
     ------

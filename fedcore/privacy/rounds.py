@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def out_of_budget(state: SharedState, message: str) -> EndRequest:
-    """Return the end of a job that has no budget for its open round. It succeeds, unless its model is still untrained."""
+    """Return the end request for a job that has no budget for its open round. It is a success unless no round has been trained."""
     if not state.version:
         return EndRequest(EndReason.QUORUM_UNREACHABLE, f"{message}; `fedcore privacy` shows what a ledger has spent")
     return EndRequest(EndReason.PRIVACY_BUDGET_SPENT, message)
@@ -54,7 +54,7 @@ class PrivateRounds(Feature):
             self.epsilon = max(self.epsilon or 0.0, report.epsilon)
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Make the current global model the final one if the round cannot reach its quorum for lack of budget."""
+        """Stop training if so many workers have spent their budget that the round cannot reach its quorum."""
         state, replicas = self.state, self.state.spec.workers.trainers
         declined = {index: one.reason for index, one in current.participants.items() if one.answered is Answered.DECLINED}
         spent = {index for index, reason in declined.items() if reason == BUDGET_SPENT and index < replicas}

@@ -1,4 +1,4 @@
-"""The sum of clipped deltas, to which one client adds at most the clipping norm, whatever it sends."""
+"""The sum of clipped deltas. No client can change it by more than the clipping norm, whatever it sends."""
 
 from __future__ import annotations
 

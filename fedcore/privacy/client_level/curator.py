@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def expected_clients(spec: Spec) -> int:
-    """Return the mean number of clients that a round samples. Real workers are all asked."""
+    """Return the expected number of clients in a round. Without simulation, all workers take part."""
     return spec.workers.trainers if spec.simulation is None else spec.simulation.sample_size
 
 

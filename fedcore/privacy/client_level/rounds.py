@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.reasons import Outcome
 
 _KEPT = {"base", "seconds", "upload", "declined", "rejection", "detail", "sum"}
-"""The members of a report that the engine needs. Any other, present or future, is dropped."""
+"""The fields of a report that the engine needs. All others are dropped, including any that are added in the future."""
 _METRICS = {"metrics", "eval_samples", "metric_samples", "eval_clients"}
 
 
@@ -41,12 +41,12 @@ class ClientPrivateRounds(PlainRounds):
         """The budget that is spent, including a round that is being written."""
 
     def redact_hello(self, hello: Hello) -> Hello:
-        """Keep only whether the worker has data."""
+        """Reduce the worker's sample counts to 0 or 1. The validation count is kept if the job reveals metrics."""
         eval_samples = hello.eval_samples if self._reveals_metrics else min(hello.eval_samples, 1)
         return hello.model_copy(update={"samples": min(hello.samples, 1), "eval_samples": eval_samples})
 
     def redact_report(self, report: UpdateReport) -> UpdateReport:
-        """Give each update the weight 1. This includes the empty sum of a process whose clients were not sampled."""
+        """Drop the report's private fields, and give it the weight 1, even if it is the empty sum of a process with no sampled client."""
         kept = {name: getattr(report, name) for name in (_KEPT | _METRICS if self._reveals_metrics else _KEPT)}
         if self.state.spec.simulation is not None:
             kept["seconds"] = 0.0  # the training time is a sum over the secret sample, and would reveal its size
@@ -69,7 +69,7 @@ class ClientPrivateRounds(PlainRounds):
         return None if is_ordered or self.state.spec.simulation is None else Result.STALE
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Make the current global model the final one if the budget does not cover this round."""
+        """Stop training if the privacy budget does not cover this round."""
         if self._curator.has_budget:
             return None
         needed, allowed = self._curator.next_epsilon, self._curator.privacy.epsilon
