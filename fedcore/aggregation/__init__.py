@@ -3,7 +3,7 @@
 The mean is bit-identical regardless of arrival order, because ``samples * value`` is summed exactly and rounded only after the
 division. The code is pure: it reads files through callables, and the caller provides the threads.
 
-The units of the computation:
+Read `algorithms` first, the interface that the coordinator uses, and then `exact_mean`. It computes in these units:
 
 ====== ==================================================================================================================================
 block  64 consecutive values of one tensor, whose sums share a unit (`dtypes`)

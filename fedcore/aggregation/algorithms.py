@@ -61,7 +61,7 @@ class Algorithm(Protocol):
         base : BaseVersion
             The version from which the workers train. It must stay readable until `RoundAggregation.finish` has returned.
         parameters : mapping
-            Parameters without problems.
+            ``spec.aggregation.parameters``. They have passed `check_parameters`.
         state : StoredFile, optional
             What the previous round wrote with ``write_state``; None in the first round.
         workspace : Workspace, optional

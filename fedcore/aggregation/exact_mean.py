@@ -66,7 +66,7 @@ class Workspace:
 
     def __init__(self, lanes: int = 1, start_all: StartAll = run_in_turn, begin_mean: Callable[..., Mean] | None = None) -> None:
         self.buffers = [np.empty(2 * STRIPE_BYTES, np.uint8) for _ in range(lanes)]
-        """Memory for the values of two stripes, for each lane."""
+        """One buffer per lane, with room for two stripes."""
         self.start_all = start_all
         self._begin_mean = begin_mean or ExactMean
         self._sums: list[Integers] = []
@@ -240,7 +240,8 @@ class ExactMean:
         except (OverflowError, FloatingPointError):
             name = self._base.layout.tensors[part.index].name
             raise InvalidResultError(f"the sum of tensor {name!r} overflows {dtype.native}") from None
-        if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(raw) < raw.size:  # the mean at an infinity is 0 so far, too
+        # The mean is also still 0 wherever the model has an infinity.
+        if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(raw) < raw.size:
             # Preserve infinities and the sign of zeros, so that a value that no worker changes stays bit-identical.
             base = np.empty_like(raw)
             self._base.read(part.index, part.start * raw.itemsize, base.view(np.uint8).data)
@@ -291,7 +292,7 @@ class ExactMean:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The values from ``start`` to ``stop`` of the tensor at ``index``, which are in its ``blocks``."""
+    """The values from ``start`` to ``stop`` of the tensor at ``index``, with the ``blocks`` that they span and their running ``sum``."""
 
     index: int
     start: int

@@ -41,9 +41,9 @@ _BLOCKS_AT_ONCE = 512
 
 
 class SumState(NamedTuple):
-    """The sums of some blocks, as they are saved. All arrays have the dtype int64.
+    """The serializable state of the sums of some blocks. All arrays have the dtype int64.
 
-    The sum of value i of block b is ``integers[b, i] * 2**units[b]``, and ``digits[r, i] * 2**(32 * planes[r])`` for each row r with
+    The sum of value i of block b is ``integers[b, i] * 2**units[b]``, plus ``digits[r, i] * 2**(32 * planes[r])`` for each row r with
     ``blocks[r] == b``.
     """
 
@@ -96,7 +96,7 @@ class ExactSum:
         self._units = np.full(blocks, NO_EXPONENT, np.int16)
         """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not been used."""
         self._loads = np.zeros(blocks)
-        """Bounds of the magnitudes of the sums."""
+        """For each block, an upper bound on the magnitude of its sums."""
         self._planes: dict[int, _Plane] = {}
 
     def add(self, raw: Raw, exponents: Exponents, samples: int) -> None:
@@ -141,11 +141,11 @@ class ExactSum:
 
     @property
     def has_integers(self) -> bool:
-        """Whether there are integers, not only planes."""
+        """Whether the sums have 64-bit accumulators. Those of float64 values use only planes."""
         return len(self._sums) > 0
 
     def state(self, first: int) -> SumState:
-        """Return the sums; blocks are counted from ``first``."""
+        """Return the state of the sums, with the blocks numbered from ``first``."""
         units = np.where(self._units == NO_EXPONENT, 0, self._units).astype(np.int64)
         rows = [(number, np.flatnonzero(plane.slots >= 0), plane) for number, plane in sorted(self._planes.items())]
         return SumState(
@@ -158,7 +158,7 @@ class ExactSum:
         )
 
     def merge(self, state: SumState) -> None:
-        """Add other sums of the same values."""
+        """Add sums that were accumulated elsewhere for the same positions of the tensor."""
         if self.has_integers:
             load = np.abs(state.integers.astype(np.float64)).max(axis=1) * np.ldexp(1.0, state.units)
             low = np.where(load == 0, NO_EXPONENT, state.units).astype(np.int16)
@@ -190,7 +190,7 @@ class ExactSum:
         return left
 
     def _make_room(self, low: NDArray[np.int16], load: Doubles) -> NDArray[Any]:
-        """Prepare the sums for integers in units of ``2**low``; return the indices of the blocks in which 64 bits are too few."""
+        """Rescale the accumulators for terms in units of ``2**low``. Return the indices of the blocks that would overflow 64 bits."""
         units, loads = np.minimum(self._units, low), self._loads + load
         left = loads * np.ldexp(1.0, -units) >= _FULL
         units[left], loads[left] = self._units[left], self._loads[left]
@@ -276,11 +276,14 @@ class ExactSum:
 
 
 class _Plane:
-    """One integer of 64 bits for each value of some blocks; 32 bits are used, and the others take the carries of 2**31 updates."""
+    """A sparse array of 32-bit digits, one for each value of the blocks that need this plane.
+
+    Digits are stored in 64 bits, which leaves room for the carries of 2**31 updates.
+    """
 
     def __init__(self, blocks: int) -> None:
         self.slots = np.full(blocks, -1, np.int32)
-        """Where in ``digits`` a block is, or -1."""
+        """The row of ``digits`` for each block, or -1 if the block has none."""
         self.digits: Integers = np.empty((0, BLOCK_VALUES), np.int64)
 
     def add(self, blocks: NDArray[Any], digits: Integers) -> None:

@@ -19,11 +19,13 @@ if TYPE_CHECKING:
 
 
 _SAMPLES_BITS = 20
-"""Bits of a sum beyond those of its values. A fixed number, so that others' samples do not decide whether an update is refused."""
+"""Extra bits that a sum needs for the weights. It is a constant, so that other workers' sample counts do not affect whether an update is
+refused.
+"""
 _INTEGER_BITS = 62
 _BLOCK_BYTES = 8 * BLOCK_VALUES
 _DOUBLE_PLANES = 4
-"""Planes that float64 values may need without being unusual."""
+"""Number of planes that ordinary float64 values may need."""
 _MIN_BYTES = 2**20
 _ANY = np.array([[-87], [64]], np.int16)
 """The expected range where the global model is all zeros, as in a linear model's first round: float32 values from 2**-64 to 2**64."""
@@ -53,7 +55,7 @@ class MemoryBudget:
         sums = self._usual.size * _BLOCK_BYTES
         self._limit, self._total = (max(_MIN_BYTES, int(sums * share)) for share in (_SHARE_OF_ONE, _SHARE_OF_ALL))
         self._judged: tuple[Checked, Exponents] | None = None
-        """The update that `refusal` has just seen, and the range of all updates with it."""
+        """Cache for `add`: the update that `refusal` checked last, and the exponent range of all updates including it."""
 
     def refusal(self, update: Checked) -> str | None:
         """Return why an update does not fit in the budget, or None."""

@@ -88,7 +88,7 @@ def _adaptive_step(gradient: NDArray[Any], state: NDArray[Any], values: Mapping[
 
 
 class ServerOptimizer(WeightedMean):
-    """An algorithm that takes a step towards the mean, or beyond it, instead of the mean itself.
+    """An algorithm that moves the global model towards the mean with an optimizer step, instead of replacing it with the mean.
 
     Parameters
     ----------
@@ -131,7 +131,7 @@ class ServerOptimizer(WeightedMean):
         return problems
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
-        """Return what the rule needs."""
+        """Return the minimum number of updates of the underlying rule."""
         return self._rule.min_updates(self._of_rule(parameters))
 
     def begin(
@@ -165,7 +165,7 @@ class _OptimizerRound:
         assert write_state is not None, "the algorithm keeps a state"
         pieces = self._mean.pieces(*last)
         trained = [index for index, tensor in enumerate(self._base.layout.tensors) if self._is_trained(tensor)]
-        # A row of the state has the numbers of one value, so that model and state are written in one pass.
+        # Each row of the state holds the moments of one model value, so that model and state can be written in one pass.
         layout = Layout((), 0, 0).replaced(
             Tensor(tensor.name, "F64" if tensor.dtype == "F64" else "F32", (tensor.values, self._rows), 0, 0)
             for tensor in (self._base.layout.tensors[index] for index in trained)
