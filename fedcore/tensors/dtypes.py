@@ -1,4 +1,4 @@
-"""The dtypes that can be averaged, and the exponents that the values of a block lie between.
+"""The dtypes that can be averaged, and the exponent range of each block of values, which exact sums need.
 
 Values are handled as integers, because NaN would disturb comparisons. Without their sign bit, IEEE 754 numbers are ordered like the
 integers with the same bits, and infinity and NaN come after all finite numbers.
@@ -27,12 +27,13 @@ if TYPE_CHECKING:
 Raw: TypeAlias = "NDArray[Any]"
 """One-dimensional array with the bits of values, as unsigned integers: of dtype `Dtype.unsigned`."""
 Exponents: TypeAlias = "NDArray[np.int16]"
-"""For each block of a tensor, in an array of shape (2, blocks): the values are multiples of 2**low and smaller than 2**high in magnitude.
+"""The exponent range of each block of a tensor, as rows (low, high) of an array of shape (2, blocks). A block's values are multiples of
+2**low, and smaller than 2**high in magnitude.
 
 A block of zeros has low = `NO_EXPONENT` and high = -`NO_EXPONENT`; one with infinity or NaN has high = `NO_EXPONENT`.
 """
 BLOCK_VALUES = 64
-"""Consecutive values of a tensor whose sums share a unit. With 256, one value would more often be too small for 64 bits to cover all."""
+"""Number of consecutive values whose sums share a unit. With 256, a block's range of magnitudes would exceed 64 bits more often."""
 NO_EXPONENT = 2047
 _OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
 
@@ -164,7 +165,7 @@ def _describe(code: str) -> Dtype:
 
 
 DTYPES = {code: _describe(code) for code in ("F32", "F16", "BF16", "F64", "I8", "I16", "I32", "I64", "U8", "U16", "U32", "U64", "BOOL")}
-"""By name in safetensors."""
+"""The supported dtypes, by their name in safetensors."""
 
 
 def dtype_of(tensor: Tensor) -> Dtype:

@@ -82,7 +82,7 @@ class Kernels:
     def terms(self, old: Array, new: Array, factor: float, maximum: float) -> Array | None:
         """Return ``(new - old) * factor`` as uint64 ring elements of shape (n,), given float32 bits of shape (n,).
 
-        Return None unless every delta is within ``maximum`` and ``most * factor`` is below 2**51.
+        Return None unless every delta is within ``maximum`` and ``maximum * factor`` is below 2**51.
         """
         elements = np.empty(old.size, np.uint64)
         return (

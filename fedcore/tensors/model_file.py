@@ -125,7 +125,9 @@ class PartialSum(UpdateFile):
 
 
 class VersionWriter:
-    """Writes a global model: the header, then the values piece by piece. It also collects what a check of the file would return.
+    """Writes a global model: the header, then the values piece by piece.
+
+    It also computes the `Checked` result that validating the file would give, so the file need not be read again.
 
     Parameters
     ----------

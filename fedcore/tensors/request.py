@@ -1,7 +1,8 @@
 """The file that clients download in a job with a strategy, and the layout of their replies.
 
-A request for plain training is just the model. Any other has a further tensor, `REQUEST`, with its method, config and reply as JSON, and
-its extra arrays under `EXTRA`. So the checksum of the file covers the whole request, and secure aggregation signs it with the keys.
+A request for plain training is just the model. Any other request adds the tensor `REQUEST`, which holds its method, config and reply layout
+as JSON, and stores its extra arrays under the prefix `EXTRA`. The file's checksum thus covers the whole request, and so do the signatures
+of secure aggregation.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from fedcore.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Ten
 from fedcore.tensors.weights_file import Weights, WeightsFile
 
 RESERVED = "fedcore."
-"""Prefix of the tensors that are no part of the model."""
+"""Prefix of the tensors that are not part of the model."""
 REQUEST, EXTRA = f"{RESERVED}request", f"{RESERVED}extra/"
 MAX_REPLY_BYTES = 2**36
 
@@ -67,7 +68,7 @@ class Call(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class RequestFile:
-    """A request that is more than plain training."""
+    """A downloaded file that carries a strategy's request besides the model."""
 
     call: Call
     file: WeightsFile
@@ -100,7 +101,10 @@ class RequestFile:
         return cls(call, file, layout)
 
     def blank_reply(self) -> WeightsFile:
-        """Return the file that a reply overwrites, and from which its delta is taken: the model where it is averaged, otherwise zeros."""
+        """Return the file for the task's reply to overwrite, which is also the base of the reply's delta.
+
+        Averaged tensors that match a tensor of the model start with its values. All others start as zeros.
+        """
         buffer, source = bytearray(self.reply_layout.file_bytes), self.file.layout
         buffer[: self.reply_layout.header_bytes] = self.reply_layout.encode()
         for tensor in self.reply_layout.tensors:

@@ -1,8 +1,8 @@
 """Parse and write the header of a safetensors file: names, dtypes, shapes and positions of its tensors.
 
 A file starts with the length of the header (8 bytes, little-endian) and the header as JSON; the bytes of the tensors follow without gaps.
-The header comes from an untrusted sender, so it is parsed strictly, and errors name the tensor. The ``safetensors`` library needs the
-complete file in memory.
+The header comes from an untrusted sender, so it is parsed strictly, and errors name the tensor. The ``safetensors`` library is not used,
+because it needs the complete file in memory.
 
 References
 ----------

@@ -43,7 +43,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A valid file: it has the right length, and its values are finite, except for constants.
+    """The result of validating a file: it has the right length, and all its values are finite, except for constants.
 
     Attributes
     ----------
@@ -58,7 +58,8 @@ class Checked:
 
 
 MAX_GROWTH_BITS = 100
-"""A trained value may exceed both 1 and its tensor's largest value in the global model by this many powers of two.
+"""A trained value counts as diverged if it exceeds both 1 and its tensor's largest value in the global model by more than this many powers
+of two.
 
 Legitimate first values reach 2**80, for example fourth powers of counts. Diverging training does not stop at 2**100.
 """
@@ -242,7 +243,11 @@ class UpdateValidator:
         return int(largest) + MAX_GROWTH_BITS
 
     def _check_constants(self, raw: Raw, first: int) -> None:
-        """Reject infinity and NaN unless the global model has the same value or, in initial weights, the value makes sense."""
+        """Reject infinity and NaN, unless the global model has the same value at that position.
+
+        Initial weights may have them in tensors that are not trained. If they declare no roles, they may have infinity anywhere, but not
+        NaN.
+        """
         dtype, name = self._dtypes[self._index], self._name
         assert self._layout is not None
         wrong = dtype.not_finite(raw)

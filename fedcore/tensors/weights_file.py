@@ -49,7 +49,7 @@ class WeightsFile:
     def __init__(self, buffer: bytearray, layout: Layout | None = None) -> None:
         self._buffer = buffer
         self._lent: Weights = {}
-        """The views that `tensors` has returned last."""
+        """The views that `tensors` returned last, by which `overwrite` recognizes training in place."""
         if layout is not None:
             self._layout = layout
             return
@@ -93,9 +93,10 @@ class WeightsFile:
         return file
 
     def take_buffer(self) -> bytearray | None:
-        """Return the memory for use by another file, or None if a tensor of this one is still in use. Do not use this file afterwards.
+        """Give up the buffer for reuse, or return None if one of its tensors is still referenced. Do not use this file afterwards.
 
-        Fresh memory costs half a second per gigabyte, in every round. But a task may have kept the arrays that it was given.
+        Reuse matters because fresh memory costs half a second per gigabyte, in every round. It is not always possible, because a task may
+        keep the arrays that it was given.
         """
         self._lent = {}
         try:
@@ -112,7 +113,7 @@ class WeightsFile:
         return WeightsFile(buffer, self._layout)
 
     def joined(self) -> tuple[WeightsFile, dict[str, slice]]:
-        """Return a copy that is a file with one tensor, and the blocks of it that belong to each tensor of this file.
+        """Return a copy whose bytes form a single tensor, and the range of its blocks that belongs to each original tensor.
 
         The exact sums of a small model take a fraction of the time if it is one tensor. A model that is not all float32, or has tensors
         that are not trained, is returned as it is, without blocks.
