@@ -107,7 +107,7 @@ class SecureAggregationClient(Protection):
         if trust.all_members:
             owners = sites or {index: str(index) for index in range(trust.workers)}
             if problem := explain_partial_sums(trust.workers, welcome.masking.per_round, owners):
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, problem, cause=Cause.POLICY))
+                raise WorkerExitError(ExitStatus(ExitReason.INVALID, problem, cause=PublicCause.POLICY))
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
         against = (
