@@ -110,9 +110,9 @@ def _stored_checksum(file: WeightsFile) -> memoryview:
 
 
 def _is_intact(file: WeightsFile) -> bool:
-    """Return whether a snapshot matches its checksum, which is set to zero. Those of earlier versions have none."""
+    """Return whether a snapshot matches its checksum, which is set to zero."""
     if _CHECKSUM not in file.layout.indices:
-        return True
+        return False
     stored = _stored_checksum(file)
     checksum, stored[:] = bytes(stored), bytes(stored.nbytes)
     return checksum == xxhash.xxh3_64_digest(file.body)

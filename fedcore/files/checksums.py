@@ -29,8 +29,8 @@ def dump_checked(fields: Mapping[str, Any]) -> bytes:
     return json.dumps({**plain, CHECKSUM: _digest(plain)}, separators=(",", ":")).encode()
 
 
-def load_checked(content: bytes) -> tuple[dict[str, Any], bool]:
-    """Return a JSON object without its checksum, and whether it had one. Files of earlier versions have none.
+def load_checked(content: bytes) -> dict[str, Any]:
+    """Return a JSON object that `dump_checked` wrote, without its checksum.
 
     Raises
     ------
@@ -40,11 +40,9 @@ def load_checked(content: bytes) -> tuple[dict[str, Any], bool]:
     fields = json.loads(content)
     if not isinstance(fields, dict):
         raise ValueError("it is not a JSON object")  # noqa: TRY004 - the content is wrong, not a type
-    if CHECKSUM not in fields:
-        return fields, False
-    if fields.pop(CHECKSUM) != _digest(fields):
+    if fields.pop(CHECKSUM, None) != _digest(fields):
         raise ValueError("it does not match its checksum")
-    return fields, True
+    return fields
 
 
 def _digest(fields: Mapping[str, Any]) -> str:

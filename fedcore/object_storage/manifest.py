@@ -101,11 +101,10 @@ class Manifest(BaseModel):
         if found is None:
             return cls(), None
         try:
-            content, is_checked = load_checked(found[0])
+            content = load_checked(found[0])
             if content["schema"] > _SCHEMA:
                 raise BucketError(f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade FedCore to use it")
-            if is_checked:
-                return cls.model_validate(content), found[1]
+            return cls.model_validate(content), found[1]
         except (ValueError, KeyError, TypeError):
             pass
         raise BucketError(f"{bucket.url}/{MANIFEST} is damaged. Nothing was changed. Restore it from a backup, or choose another prefix")

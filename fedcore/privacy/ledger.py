@@ -116,7 +116,7 @@ def _parse(path: Path, content: bytes) -> tuple[list[Charge], int]:
 
 @lru_cache(maxsize=4096)  # the whole ledger is read for each round
 def _parse_line(line: bytes) -> Charge:
-    fields, _ = load_checked(line)
+    fields = load_checked(line)
     if not fields.keys() <= Charge.model_fields.keys():
         raise ValueError("unknown key")
     return Charge.model_validate(fields)

@@ -245,12 +245,24 @@ def publish_newest_version(run_dir: Path) -> None:
         _publish(newest, run_dir / MODEL)
 
 
+def read_checkpoint_state(checkpoint: Path) -> dict[str, Any]:
+    """Return the content of a checkpoint's JSON file, given any of its files.
+
+    Raises
+    ------
+    FileNotFoundError
+        It is missing.
+    ValueError
+        It is damaged.
+    """
+    return load_checked(checkpoint.with_suffix(".json").read_bytes())
+
+
 def _is_damaged(checkpoint: Path) -> bool:
     try:
-        state, _ = load_checked(checkpoint.with_suffix(".json").read_bytes())
+        return bool(checksum_file(checkpoint) != read_checkpoint_state(checkpoint)["base"])
     except ValueError:
         return True
-    return state.get("schema", 0) > 1 and checksum_file(checkpoint) != state.get("base")
 
 
 def publish_best_version(run_dir: Path, summary: Mapping[str, Any]) -> None:
@@ -379,10 +391,6 @@ class RunCompleteError(RunMismatchError):
     """The directory contains a run of this job that has succeeded, and would not train any further."""
 
 
-_UNRECORDED_VERSION = "0.1.0"
-"""The version of all builds whose checkpoints do not name one."""
-
-
 def check_same_run(job: FederatedJob, path: Path) -> None:
     """Check that a run directory is new, or has a run that this job can continue.
 
@@ -415,10 +423,10 @@ def _find_obstacle(before: Spec, spec: Spec, end: RunFinished, path: Path) -> st
 
 
 def _read_latest_state(path: Path) -> dict[str, Any]:
-    """Return the JSON file of the latest checkpoint, unchecked; nothing if it cannot be read."""
+    """Return the JSON file of the latest checkpoint; nothing if it cannot be read."""
     try:
-        return dict(json.loads(max((path / VERSIONS).glob("*.json")).read_bytes()))
-    except (OSError, ValueError, TypeError):
+        return read_checkpoint_state(max((path / VERSIONS).glob("*.json")))
+    except (OSError, ValueError):
         return {}
 
 
@@ -434,7 +442,7 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
         before = load_job(path / JOB)
     except InvalidJobError as error:
         state = _read_latest_state(path)
-        if state and (writer := state.get("fedcore", _UNRECORDED_VERSION)) != build_version():
+        if state and (writer := state["fedcore"]) != build_version():
             raise RunMismatchError(
                 f"{path} was written by FedCore {writer}, and FedCore {build_version()} cannot read its job: {error}\n"
                 "Continue it with the former, or start a new run with its latest model as task.initialWeights"

@@ -701,16 +701,6 @@ class Transport(Model):
         """Whether ``upload`` names an encoding of secure aggregation."""
         return self.upload.startswith("fixed")
 
-    @model_validator(mode="before")
-    @classmethod
-    def _drop_former_defaults(cls, fields: Any) -> Any:
-        """Read the jobs that earlier releases stored with the range of their encoding."""
-        if not isinstance(fields, dict) or "maxSamples" not in fields:
-            return fields
-        if fields["maxSamples"] != 1_000_000:
-            raise broken(("maxSamples", "secure aggregation no longer needs this limit; remove it"))
-        return {name: value for name, value in fields.items() if name != "maxSamples" and (name, value) != ("maxChange", 16.0)}
-
 
 class Simulation(Model):
     """Simulated clients, which the workers train in turn, so that a few processes can run a job with many clients."""

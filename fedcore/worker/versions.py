@@ -44,7 +44,7 @@ class Versions:
         """
         for _ in range(_ATTEMPTS):
             buffer = self._session.download(base, buffer)
-            if len(base.id) != 32 or xxhash.xxh3_128_hexdigest(buffer) == base.id:  # checkpoints of schema 1 have another checksum
+            if xxhash.xxh3_128_hexdigest(buffer) == base.id:
                 return buffer
             log_event("download_damaged", at="warning", version=base.version)
         raise WeightsFormatError(f"global model {base.version} does not match its checksum; check the coordinator's disk and any proxy")

@@ -48,15 +48,12 @@ def test_the_mean_of_a_round_follows_it(bottle):
     assert [one["samples"] for one in job.events("update")][-3:] == samples, "what the workers said"
 
 
-@pytest.mark.parametrize("old_checkpoint", [False, True])
-def test_a_restart_of_the_coordinator_does_not_change_the_cap(bottle, old_checkpoint):
+def test_a_restart_of_the_coordinator_does_not_change_the_cap(bottle):
     job = bottle(replicas=3, aggregation={"maxShare": 0.5})
     samples = [900, 50, 50]
     for index, registered in enumerate(samples):
         job.register(index, samples=registered)
     job.submit(0, 0, base="")
-    if old_checkpoint:
-        del job.versions[0]["samples"]
     job = job.restarted()
     for index, registered in enumerate(samples):
         job.register(index, samples=registered)

@@ -18,7 +18,7 @@ NODES = 3
 @pytest.mark.parametrize("name", ["numpy", "scikit-learn", "pytorch", "numpy-client", "custom-strategy"])
 def test_an_app_gives_the_same_result_as_in_flower(name, run_app, tmp_path):
     app = ROOT / "examples/flower" / name
-    command = [sys.executable, "-P", ROOT / "bench/flower_simulation.py", app, str(NODES), "{}"]
+    command = [sys.executable, "-P", ROOT / "tests/flower/flower_simulation.py", app, str(NODES), "{}"]
     control = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert control.returncode == 0, control.stderr
     run = run_app(app, "--workers", NODES, "coordinator.checkpoint.keep=10")

@@ -62,7 +62,10 @@ class Site:
         signals = SignalHandler(drain_seconds=0)
         signals.stopping.wait = lambda timeout: False
         try:
-            WorkerLoop(self._options, signals, ReadinessFile(None, 0), transport=self, heartbeat=self._connect).run()
+            loop = WorkerLoop(self._options, signals, ReadinessFile(None, 0), transport=self, heartbeat=self._connect)
+            # A model's id is no cryptographic hash, so a malicious coordinator can give any file any id.
+            loop._versions.download = lambda base, buffer=None: loop._session.download(base, buffer)
+            loop.run()
         except Killed:
             pass
         finally:

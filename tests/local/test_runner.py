@@ -11,6 +11,7 @@ from fedcore.local.runner import Plan, _Runner
 from fedcore.process.launcher import Launcher
 from fedcore.report.run_directory import open_run_directory
 from fedcore.spec.loading import load_job
+from support.checkpoints import write_checkpoint
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -62,10 +63,8 @@ def events():
 def test_coordinator_that_died_behind_its_last_word_leaves_the_newest_model_and_whole_tables(runner, tmp_path):
     """An earlier part of the run has left a model; this one was killed between ``run_finished`` and the last files."""
     run = tmp_path / "run"
-    (run / "versions").mkdir()
-    for version in ("000001", "000002"):
-        (run / "versions" / f"{version}.safetensors").write_text(f"version {version}")
-        (run / "versions" / f"{version}.json").write_text("{}")
+    for version in (1, 2):
+        write_checkpoint(run / "versions", version, f"version {version:06d}".encode())
     (run / "model.safetensors").write_text("version 000001")
     (run / "rounds.csv").write_text("torn")
     (run / "events.jsonl").write_text("".join(json.dumps({"seq": seq, **event}) + "\n" for seq, event in enumerate(events())))

@@ -43,9 +43,10 @@ def test_any_changed_character_is_noticed(tmp_path):
             read_ledger(path)
 
 
-def test_charges_without_a_checksum_from_an_earlier_release_count(tmp_path):
+def test_a_charge_without_a_checksum_is_damage(tmp_path):
     (tmp_path / "ledger").write_bytes(BOOKING.model_dump_json().encode() + b"\n" + LINE)
-    assert read_ledger(tmp_path / "ledger") == [BOOKING, BOOKING]
+    with pytest.raises(AccountingError, match="ledger:1: this line"):
+        read_ledger(tmp_path / "ledger")
 
 
 def test_a_missing_folder_is_no_fresh_budget(tmp_path):

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fedcore.report import run_directory as rundir
+from support.checkpoints import write_checkpoint
 from support.events import event_line
 
 ROUNDS_CSV = """\
@@ -125,11 +126,9 @@ def test_the_end_is_read_from_its_events(tmp_path, two_rounds):
 
 def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):
     versions = tmp_path / rundir.VERSIONS
-    versions.mkdir()
-    for number, complete in ((1, True), (2, True), (3, False)):
-        (versions / f"{number:06d}.safetensors").write_text(str(number))
-        if complete:
-            (versions / f"{number:06d}.json").write_text("{}")
+    for number in (1, 2, 3):
+        write_checkpoint(versions, number, str(number).encode())
+    (versions / "000003.json").unlink()
     rundir.publish_newest_version(tmp_path)
     rundir.publish_newest_version(tmp_path)
     assert (tmp_path / rundir.MODEL).read_text() == "2"

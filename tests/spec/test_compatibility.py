@@ -38,7 +38,6 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
         *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"maxChange": 3.0}, {"exactBytes": 0})),
-        ({"transport": {"maxSamples": 1000}}, "no longer needs this limit"),
         ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "needs the algorithm fedavg or trimmedmean"),
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),

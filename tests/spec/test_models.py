@@ -510,7 +510,3 @@ def test_the_default_quorum_is_one_that_secure_aggregation_allows(sites, changes
 def test_members_sign_a_range_of_epochs(workload, epochs):
     masking = parse(with_sites("0", "1", "2", workload=workload)).spec.masking
     assert (masking.min_epochs, masking.max_epochs) == epochs
-
-
-def test_a_job_that_an_earlier_release_has_stored_is_read():
-    assert parse(job(transport={"upload": "weights", "maxChange": 16.0, "maxSamples": 1_000_000})).spec.transport == models.Transport()

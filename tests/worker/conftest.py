@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import os
 import socket
@@ -20,6 +19,7 @@ from xmlrpc.client import Fault, dumps, loads
 import numpy as np
 import pytest
 import safetensors.numpy
+import xxhash
 
 from fedcore.client.options import WorkerOptions
 from fedcore.worker.readiness import ReadinessFile
@@ -175,7 +175,7 @@ class ScriptedCoordinator:
 
     @property
     def base_id(self):
-        return hashlib.sha256(self.weights).hexdigest()
+        return xxhash.xxh3_128_hexdigest(self.weights)
 
     @property
     def url(self):

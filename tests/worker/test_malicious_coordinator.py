@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 
 import pytest
@@ -25,8 +26,7 @@ def reports(server, count):
 
 @pytest.mark.parametrize("kind", ["train", "init"])
 def test_a_trained_update_is_not_sent_as_the_initial_weights(secure, start, kind):
-    first = secure.train(1)
-    secure.add_tasks({**first, "base": {**first["base"], "id": ""}}, {"kind": kind, "round": 1})
+    secure.add_tasks(secure.train(1), {"kind": kind, "round": 1})
     secure.stop_worker()
     assert start(secure.url, secure_aggregation=True).end().exit_code == 2
     assert not secure.params_of("PUT")
@@ -67,7 +67,9 @@ def test_two_updates_never_get_the_same_masks(secure, start):
     worker, order = start(secure.url, "Drifting"), secure.train(1)
     secure.add_tasks(order)
     offer = KeyOffer.model_validate(reports(secure, 1)[0]["sum"]["offer"])
-    context = SumContext(run="run", round=1, base=secure.base_id, terms=Welcome.model_validate(secure.welcome).signed_terms)
+    context = SumContext(
+        run="run", round=1, base=hashlib.sha256(secure.weights).hexdigest(), terms=Welcome.model_validate(secure.welcome).signed_terms
+    )
     others = Members(3)
     cohort = make_cohort(context, [offer, *(others.all[index].offer(context, bytes([index]) * 32, [4]) for index in (1, 2))], others.trust)
     encrypted_shares = {str(index): others.all[index].share(cohort)[0][0] for index in (1, 2)}

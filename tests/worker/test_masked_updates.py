@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 
 import pytest
@@ -83,7 +84,7 @@ def test_only_a_worker_with_own_demands_assumes_more_collusion_than_the_job(serv
 def test_a_site_remembers_the_sums_of_other_runs_with_the_same_terms(server, start, tmp_path, change, members):
     server.transport = secure_welcome()
     terms = Welcome.model_validate(server.register({}) | {"run_id": ""}).signed_terms
-    SumHistory(tmp_path / "sums.log", f"{terms} 0").add(server.base_id, {"": [0, 1, 2]})
+    SumHistory(tmp_path / "sums.log", f"{terms} 0").add(hashlib.sha256(server.weights).hexdigest(), {"": [0, 1, 2]})
     server.transport |= change
     server.add_tasks(server.train(1))
     server.stop_worker()

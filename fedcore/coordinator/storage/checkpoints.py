@@ -4,7 +4,7 @@ An aggregation algorithm with state, such as a server optimizer, has a third fil
 
 All files of a version are written under temporary names and synced, then renamed, the JSON file last. So a JSON file always belongs to a
 complete version; what a crash leaves behind is removed at the next start. Each file has a checksum, and damaged versions are moved to
-``versions/damaged/``. If there are versions but none is readable, or a newer FedCore wrote one, nothing is changed and the coordinator does
+``versions/damaged/``. If there are versions but none is readable, or one has another format, nothing is changed and the coordinator does
 not start.
 
 A version that the state lists as ``retained``, such as the best one, gets a hard link in ``versions/retained/``, so it survives pruning.
@@ -16,8 +16,6 @@ already allocated, and allocating new ones takes as long as computing the mean.
 from __future__ import annotations
 
 import fcntl
-import hashlib
-import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -29,10 +27,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import xxhash
 
 from fedcore.coordinator.errors import StartupError
-from fedcore.files.checksums import dump_checked, load_checked
+from fedcore.files.checksums import checksum_file, dump_checked
 from fedcore.files.sync import link_or_copy, sync_data, sync_directory, sync_file
 from fedcore.protocol.strategy import NOTES
-from fedcore.report.run_directory import RETAINED
+from fedcore.report.run_directory import RETAINED, read_checkpoint_state
 from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
 from fedcore.version import build_version
 
@@ -49,10 +47,8 @@ WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"
 """A function that takes two writers, one for the model and one for the algorithm's state, if any. It returns the model's checked layout."""
 
 _SCHEMA = 3
-"""Since schema 3, the JSON file has a checksum of its own."""
+"""Version of the format. A checkpoint of any other is refused."""
 _DAMAGED = "damaged"
-_DIGESTS: Mapping[int, Any] = {1: "sha256", 2: xxhash.xxh3_128, 3: xxhash.xxh3_128}
-"""Checksum of the files, by the schema of the JSON file. SHA-256 took half as long as computing the mean."""
 _SYNC_BYTES = 32 * 2**20
 """Bytes to write between two syncs of a file that is being written."""
 
@@ -139,7 +135,7 @@ class CheckpointStore:
         Raises
         ------
         StartupError
-            No version is readable, or one was written by a newer FedCore. All files are kept.
+            No version is readable, or one has another format. All files are kept.
         """
         numbers = sorted((int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()), reverse=True)
         for number in numbers:
@@ -148,10 +144,9 @@ class CheckpointStore:
             stored = self._load(number)
             if isinstance(stored, StoredVersion):
                 self._newest, self._retained = number, set(stored.state.get("retained", ()))
-                self._checksums = dict(stored.state.get("retained_bases", {}))
+                self._checksums = dict(stored.state["retained_bases"])
                 self._check_retained()
-                if stored.state["schema"] > 1:
-                    self._checksums[str(number)] = stored.base
+                self._checksums[str(number)] = stored.base
                 self._clean_up(numbers[0])
                 return stored
             self.damage.append(Damage(number, stored))
@@ -166,7 +161,7 @@ class CheckpointStore:
     def _check_retained(self) -> None:
         for number, checksum in self._checksums.items():
             try:
-                _load_file(self._retained_path(int(number)), _SCHEMA, checksum)
+                _load_file(self._retained_path(int(number)), checksum)
             except FileNotFoundError as error:
                 self.damage.append(Damage(int(number), f"{error.filename} is missing"))
             except ValueError as error:
@@ -282,22 +277,17 @@ class CheckpointStore:
     def _load(self, number: int) -> StoredVersion | str:
         """Return a version, or which of its files is damaged and how."""
         path = self.path(number)
-        state_path = path.with_suffix(".json")
         try:
-            state, has_checksum = load_checked(state_path.read_bytes())
+            state = read_checkpoint_state(path)
         except (FileNotFoundError, ValueError):
-            return f"{state_path} is damaged"
+            return f"{path.with_suffix('.json')} is damaged"
         try:
-            if not has_checksum and state["schema"] >= _SCHEMA:
-                return f"{state_path} is damaged"
             if (size_bytes := path.stat().st_size) != state["size_bytes"]:
                 return f"{path} has {size_bytes} bytes instead of {state['size_bytes']}"
-            checked = _load_file(path, state["schema"], state["base"])
-            optimizer = _load_file(path.with_suffix(".optimizer"), state["schema"], state["optimizer"]) if "optimizer" in state else None
+            checked = _load_file(path, state["base"])
+            optimizer = _load_file(path.with_suffix(".optimizer"), state["optimizer"]) if "optimizer" in state else None
         except FileNotFoundError as error:
             return f"{error.filename} is missing"
-        except (KeyError, TypeError):
-            return f"{state_path} is damaged"
         except ValueError as error:
             return str(error)
         return StoredVersion(number, path, state["base"], state["size_bytes"], checked, state, optimizer)
@@ -403,25 +393,24 @@ def wait_all(futures: Iterable[Future[Any]]) -> None:
 
 
 def _check_schema(state_path: Path) -> None:
-    """Raise StartupError if a newer FedCore wrote this JSON file."""
+    """Raise StartupError if a checkpoint is intact, but has another format."""
     try:
-        state = json.loads(state_path.read_text(encoding="utf-8"))
-        schema = state["schema"]
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        state = read_checkpoint_state(state_path)
+    except (FileNotFoundError, ValueError):
         return  # damaged: an earlier version may still be readable
-    if isinstance(schema, int) and schema > _SCHEMA:
+    if state["schema"] != _SCHEMA:
         raise StartupError(
-            f"{state_path} was written by a newer FedCore ({state.get('fedcore', 'unknown version')}, checkpoint schema {schema}); "
-            f"this one ({build_version()}) reads up to schema {_SCHEMA}. "
-            "Nothing was deleted. Upgrade FedCore to resume the run, or use another run directory to start from round 1"
+            f"{state_path} was written by FedCore {state['fedcore']} (checkpoint schema {state['schema']}); "
+            f"this one ({build_version()}) reads schema {_SCHEMA}. "
+            "Nothing was deleted. Resume the run with the former, or use another run directory to start from round 1"
         )
 
 
-def _load_file(path: Path, schema: int, digest: str) -> Checked:
+def _load_file(path: Path, checksum: str) -> Checked:
     """Read the tensors of a file. Raise ValueError if it is damaged."""
+    if checksum_file(path) != checksum:
+        raise ValueError(f"{path} does not match its checksum")
     with path.open("rb") as file:
-        if hashlib.file_digest(file, _DIGESTS[schema]).hexdigest() != digest:
-            raise ValueError(f"{path} does not match its checksum")
         return _check(file.fileno(), f"{path} is not valid", any_values=True)  # they were checked when they arrived
 
 

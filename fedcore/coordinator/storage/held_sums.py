@@ -58,10 +58,10 @@ class HeldSums:
         if not self._state.exists():
             return None
         try:
-            fields, _ = load_checked(self._state.read_bytes())
-            if (fields.get("format"), fields["round"]["number"], fields.get("rollbacks", 0)) != (SUM_FORMAT, round_number, rollbacks):
+            fields = load_checked(self._state.read_bytes())
+            if (fields["format"], fields["round"]["number"], fields.get("rollbacks", 0)) != (SUM_FORMAT, round_number, rollbacks):
                 return None
-            if fields.get("words") in {None, checksum_file(self.words)}:
+            if fields["words"] == checksum_file(self.words):
                 return HeldSum.model_validate_json(json.dumps(fields))
         except (FileNotFoundError, ValueError, KeyError, TypeError):
             pass

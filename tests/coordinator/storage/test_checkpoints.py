@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import errno
-import hashlib
 import json
 import os
 from pathlib import Path
@@ -13,6 +12,7 @@ from safetensors.numpy import save
 
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
+from fedcore.files.checksums import dump_checked, load_checked
 from fedcore.tensors.model_file import StoredFile
 from fedcore.tensors.validation import PIECE_BYTES
 
@@ -75,15 +75,6 @@ def test_invalid_state_of_the_algorithm_leaves_the_versions_before_intact(filled
         filled.create(3, bodies.body(bodies.weights(), bodies.weights(np.nan)), {})
     assert filled.newest().version == 2
     assert not list(folder.glob("000003*"))
-
-
-def test_a_version_of_an_earlier_release_is_found_by_its_sha256(filled, folder):
-    path = folder / "000002.json"
-    state = {"version": 2, "size_bytes": json.loads(path.read_text())["size_bytes"]}
-    weights = path.with_suffix(".safetensors").read_bytes()
-    path.write_text(json.dumps({**state, "schema": 1, "base": hashlib.sha256(weights).hexdigest()}))
-    found = CheckpointStore(folder, keep=3).newest()
-    assert (found.version, found.base) == (2, hashlib.sha256(weights).hexdigest())
 
 
 @pytest.mark.linux
@@ -167,9 +158,13 @@ def test_any_changed_character_of_the_state_is_noticed(filled, folder):
 def test_weights_that_match_their_checksum_but_are_none_are_passed_over(filled, folder):
     junk = b"not safetensors"
     (folder / "000002.safetensors").write_bytes(junk)
-    state = {"schema": 1, "version": 2, "base": hashlib.sha256(junk).hexdigest(), "size_bytes": len(junk)}
-    (folder / "000002.json").write_text(json.dumps(state))
+    rewrite(folder / "000002.json", base=xxhash.xxh3_128_hexdigest(junk), size_bytes=len(junk))
     assert filled.newest().version == 1
+    assert "is not valid" in filled.damage[0].problem
+
+
+def rewrite(path, **changes):
+    path.write_bytes(dump_checked(load_checked(path.read_bytes()) | changes))
 
 
 def refusal(folder):
@@ -203,11 +198,11 @@ def test_start_is_refused_if_no_version_is_readable(filled, folder, suffix, dama
 
 
 @pytest.mark.parametrize("numbers", [[0, 1, 2], [2], [0]], ids=["all", "the newest", "the oldest"])
-def test_start_is_refused_if_a_newer_fedcore_wrote_a_version(filled, folder, numbers):
+def test_start_is_refused_if_a_version_has_another_format(filled, folder, numbers):
     for number in numbers:
-        (folder / f"{number:06d}.json").write_text('{"schema": 999}')
+        rewrite(folder / f"{number:06d}.json", schema=999, fedcore="9.0")
     (folder / "000003.json.tmp").write_text("{}")
-    assert f"{folder / f'{max(numbers):06d}.json'} was written by a newer FedCore" in refusal(folder)
+    assert f"{folder / f'{max(numbers):06d}.json'} was written by FedCore 9.0" in refusal(folder)
 
 
 def test_leftovers_of_the_first_write_are_no_checkpoint(versions, folder):

@@ -1,8 +1,8 @@
 """Run a Flower app in Flower's own simulation: ``python flower_simulation.py FOLDER NODES RUN_CONFIG_JSON``.
 
-It is the control of `bench.flower` and of the tests. It starts the engine that ``flwr run`` starts, without the SuperLink and with a
+It is the control of the tests in tests/flower. It starts the engine that ``flwr run`` starts, without the SuperLink and with a
 core for each client. In the current directory, it writes the model after the first round to ``first_round.npz``, and the accuracy of the
-last evaluation and the times at which the trainings began to ``control.json``.
+last evaluation to ``control.json``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
     settings = import_module("flwr.common.config")
     components = settings.get_project_config(folder)["tool"]["flwr"]["app"]["components"]
     send, list_nodes = engine.InMemoryGrid.send_and_receive, engine.InMemoryGrid.get_node_ids
-    began: list[float] = []
     models: list[Any] = []
     evaluations: list[dict[str, Any]] = []
 
@@ -39,8 +38,6 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
     def send_and_receive(grid: Any, messages: Any, **options: Any) -> Any:
         messages = list(messages)
         kind = messages[0].metadata.message_type if messages else ""
-        if kind == "train":
-            began.append(time.monotonic())
         if kind == "evaluate" and not models:
             [record] = messages[0].content.array_records.values()
             models.append({name: array.numpy() for name, array in record.items()})
@@ -53,7 +50,7 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
         return replies
 
     engine.InMemoryGrid.send_and_receive, engine.InMemoryGrid.get_node_ids = send_and_receive, get_node_ids
-    engine._run_simulation(  # noqa: SLF001 - the public function has no run config
+    engine._run_simulation(  # the public function has no run config
         nodes,
         engine.EventType.PYTHON_API_RUN_SIMULATION_LEAVE,
         client_app_attr=components["clientapp"],
@@ -68,7 +65,7 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
     weights = [one.get("num-examples", one.get("num_examples")) for one in last]
     accuracy = float(np.average([one["accuracy"] for one in last], weights=np.array(weights))) if last else None
     np.savez("first_round.npz", **(models[0] if models else {}))
-    Path("control.json").write_text(json.dumps({"accuracy": accuracy, "began": began}))
+    Path("control.json").write_text(json.dumps({"accuracy": accuracy}))
 
 
 if __name__ == "__main__":
