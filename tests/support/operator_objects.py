@@ -74,6 +74,7 @@ def running_status(*conditions, **fields):
     """Return the status of a job that has run for a minute, with all of its pods seen."""
     defaults = {
         "startTime": "2026-11-25T11:59:00Z",
+        "checkpointClaim": "",
         "quorumFirstMetTime": "2026-11-25T11:59:10Z",
         "coordinator": {"started": True},
         "workers": {"started": "0-3"},

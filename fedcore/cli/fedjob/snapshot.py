@@ -134,8 +134,6 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     ours = re.compile(rf"FederatedJob/{re.escape(metadata['name'])}|Pod/{re.escape(metadata['name'])}-(coordinator|worker-\d+)-\d+")
     reported = [one for one in map(_parse_event, events) if ours.fullmatch(one.about) and (one.at is None or one.at >= created)]
     status = _status(job.get("status"))
-    # Earlier operators did not write the claim to the status.
-    claim = str(checkpoint.get("claimName") or (f"{metadata['name']}-checkpoint" if "volumeClaimTemplate" in checkpoint else ""))
     return Snapshot(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -161,7 +159,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         coordinator_restarts=int(coordinator.get("maxRestarts", 3)),
         startup_deadline=int(spec.get("startupDeadlineSeconds", 1800)),
         active_deadline=spec.get("activeDeadlineSeconds"),
-        claim=claim if status.checkpoint_claim is None else status.checkpoint_claim,
+        claim=status.checkpoint_claim or "",
         url=str(checkpoint.get("url") or ""),
         coordinator_pod=(coordinator.get("template") or {}).get("spec") or {},
         status=status,

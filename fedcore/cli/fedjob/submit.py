@@ -210,8 +210,6 @@ def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[s
             return None
         if "cannot create resource" in text:
             raise CommandError(f"access denied: {text}; submit needs `create` of federatedjobs and configmaps", UNREACHABLE) from None
-        if 'unknown field "spec.project"' in text:
-            raise CommandError("the cluster's FedCore is too old for submit; upgrade it, or build an image", UNREACHABLE) from None
         raise CommandError(f"cannot create the {manifest['kind']}: {text}", USAGE if " is invalid" in text else error.exit_code) from None
 
 

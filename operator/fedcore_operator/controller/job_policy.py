@@ -10,9 +10,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any
 
-from fedcore_operator.api.conditions import ConditionType, condition, is_finished
 from fedcore_operator.api.names import QUEUE_LABEL, Role
-from fedcore_operator.resources.checkpoint_volume import predates_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -41,15 +39,8 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
     return [
         *_project_problems(job, settings),
         *([] if is_open else policy.problems(job)),
-        *([] if is_open and _runs_as_accepted_earlier(job) else policy.credential_problems(job)),
+        *policy.credential_problems(job),
     ]
-
-
-def _runs_as_accepted_earlier(job: Job) -> bool:
-    """Return whether a job still runs with the spec that an earlier operator accepted. An upgrade must not take its new pods away."""
-    accepted = condition(job.status, ConditionType.ACCEPTED)
-    is_unchanged = accepted is not None and (accepted.status, accepted.observed_generation) == ("True", job.generation)
-    return is_unchanged and predates_defaults(job) and not is_finished(job.status)
 
 
 def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:

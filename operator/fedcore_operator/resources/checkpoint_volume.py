@@ -23,14 +23,7 @@ def mounted_claim(job: Job) -> str:
         return status.checkpoint_claim
     if checkpoint.claim_name is not None:
         return checkpoint.claim_name
-    if predates_defaults(job):
-        return "" if checkpoint.volume_claim_template is None else f"{job.name}-checkpoint"
     return claim_name(job) if checkpoint.needs_claim else ""
-
-
-def predates_defaults(job: Job) -> bool:
-    """Return whether the job was started by an operator that gave jobs no volume by default, and let them use any Secret."""
-    return job.status.start_time is not None and job.status.checkpoint_claim is None
 
 
 def has_checkpoint_volume(job: Job) -> bool:

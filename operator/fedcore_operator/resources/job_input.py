@@ -2,6 +2,9 @@
 
 It is an annotation of the coordinator's pod, mounted as a file through the downward API. A change reaches the pod within about a second; a
 ConfigMap would take up to a minute. `fedcore.coordinator.job_file` reads it.
+
+A job keeps its coordinator's image when the operator is upgraded, and a coordinator refuses unknown fields. So fields that are None are
+left out, and a field that is added after a release needs that default.
 """
 
 from __future__ import annotations
@@ -24,8 +27,6 @@ _OPERATOR_FIELDS: dict[str, Any] = {
     "resume_count": True,
 }
 """Useless to the coordinator, and some are large."""
-_ADDED_FIELDS = (("evaluation", "baselines"), ("workers", "evaluators"), ("workers", "code"), ("simulation", "batched"))
-"""Left out while they have their defaults: a job keeps its coordinator's image over an upgrade, and that refuses unknown fields."""
 
 _SHOWN_EXITS = 50
 """Maximum number of workers whose last exit is passed to the coordinator, to keep the annotation small. The most recent are kept."""
@@ -51,10 +52,6 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
         "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS),
         "gone": ",".join(map(str, sorted(given_up))),
     }
-    for part, field in _ADDED_FIELDS:
-        model = getattr(job.spec, part)
-        if model is not None and getattr(model, field) == type(model).model_fields[field].default:
-            del data["spec"][part][field]
     if (weights := shipped_weights(job)) is not None:
         data["spec"]["task"]["initialWeights"] = weights
     exits = sorted(

@@ -20,10 +20,10 @@ from fedcore.object_storage.working_copy import WorkingCopy
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import run_name
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
+from support.checkpoints import write_checkpoint
 from support.events import Log, begin
 from support.fedjob_objects import UID, ago, ended, job, running, up
 
-CLAIMED = {"coordinator": {"checkpoint": {"volumeClaimTemplate": {"spec": {}}}}}
 IMAGES = {"images": {"coordinator": "registry/fedcore-coordinator:1", "worker": "w"}}
 COMPLETE = ("Complete", "True", "Completed", "all 20 rounds are done")
 FAILED = ("Failed", "True", "CoordinatorFailed", "the coordinator failed 4 times")
@@ -95,7 +95,7 @@ def asked(tmp_path):
 
 def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, first_round, capsys):
     write_run(tmp_path / "volume", first_round)
-    cluster = Cluster(running(spec=CLAIMED), [up()])
+    cluster = Cluster(running(checkpointClaim="mnist-checkpoint"), [up()])
     assert report(cluster, kubectl, "mnist", ReportOptions()) == 0
     out = capsys.readouterr().out.splitlines()
     (run_dir,) = (tmp_path / "runs").iterdir()
@@ -132,7 +132,7 @@ def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, k
 
 def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
-    results, cluster = tmp_path / "volume/results", Cluster(running(spec=CLAIMED), [up()])
+    results, cluster = tmp_path / "volume/results", Cluster(running(checkpointClaim="mnist-checkpoint"), [up()])
     (results / "folder").mkdir(parents=True)
     (results / ".fit.csv.part").write_text("")
     for text in ("first", "second"):
@@ -143,7 +143,7 @@ def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, f
 
 def test_after_the_end_a_pod_reads_the_claim_and_is_taken_away(tmp_path, kubectl, first_round, capsys):
     write_run(tmp_path / "volume", first_round)
-    cluster = Cluster(running(FAILED, spec=CLAIMED, phase="Failed", **IMAGES), [ended()])
+    cluster = Cluster(running(FAILED, checkpointClaim="mnist-checkpoint", phase="Failed", **IMAGES), [ended()])
     assert report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here")) == 0
     assert capsys.readouterr().out.startswith("✖ Failed: CoordinatorFailed after 1 round in ")
     assert "the coordinator failed 4 times" in (tmp_path / "here/report.html").read_text()
@@ -152,7 +152,7 @@ def test_after_the_end_a_pod_reads_the_claim_and_is_taken_away(tmp_path, kubectl
 
 def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(tmp_path, kubectl, monkeypatch):
     monkeypatch.setenv("REFUSE", "1")
-    cluster = Cluster(running(COMPLETE, spec=CLAIMED, **IMAGES), [ended(code=0)])
+    cluster = Cluster(running(COMPLETE, checkpointClaim="mnist-checkpoint", **IMAGES), [ended(code=0)])
     with pytest.raises(
         CommandError, match=r'cannot copy the run directory from pod mnist-report-\w+: .*cannot create resource "pods/exec"'
     ) as caught:
@@ -165,7 +165,7 @@ def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(t
 
 
 def test_a_coordinator_that_restarts_is_waited_for_by_its_user(kubectl):
-    cluster = Cluster(running(spec=CLAIMED, **IMAGES), [ended()])
+    cluster = Cluster(running(checkpointClaim="mnist-checkpoint", **IMAGES), [ended()])
     with pytest.raises(CommandError, match="is not running; try again later") as caught:
         report(cluster, kubectl, "mnist", ReportOptions())
     assert caught.value.exit_code == 2
@@ -195,9 +195,7 @@ def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl,
     with pytest.raises(CommandError, match=f"with the AWS credentials of this shell: {url} contains no run"):
         report(cluster, kubectl, "mnist", ReportOptions())
     write_run(tmp_path / "volume", first_round)
-    (tmp_path / "volume/versions").mkdir()
-    for name in ("000001.json", "000001.safetensors"):
-        (tmp_path / "volume/versions" / name).write_bytes(b"{}" if name.endswith(".json") else b"weights")
+    write_checkpoint(tmp_path / "volume/versions", 1, b"weights")
     with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
         copy.commit()
     monkeypatch.setattr("fedcore.cli.fedjob.report.can_draw", lambda: False)
@@ -208,7 +206,7 @@ def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl,
 
 
 def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing():
-    snapshot = take_snapshot(running(COMPLETE, spec={"coordinator": {"checkpoint": {"claimName": "mine"}}}))
+    snapshot = take_snapshot(running(COMPLETE, checkpointClaim="mine"))
     like = {"nodeSelector": {"a": "b"}, "tolerations": [{"key": "gpu"}], "nodeName": "node-1", "containers": ["others"]}
     manifest = reader_pod(snapshot, "mnist-report-1", "image", like)
     spec = manifest["spec"]
@@ -222,9 +220,8 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert spec["activeDeadlineSeconds"] > 0
 
 
-@pytest.mark.parametrize("status", [{"checkpointClaim": "named"}, {}], ids=["named in the status", "by an earlier operator"])
-def test_the_claim_of_a_template_has_the_operators_name_for_it(status):
-    whole = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **job(spec=CLAIMED, startTime="2026-11-25T12:00:00Z", **status)}
+def test_the_claim_of_a_template_has_the_operators_name_for_it():
+    whole = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **job(startTime="2026-11-25T12:00:00Z", checkpointClaim="named")}
     snapshot, parsed = take_snapshot(whole), parse_job(whole)
     assert snapshot.claim == mounted_claim(parsed)
     assert run_dir_of(snapshot).endswith(run_name(parsed))

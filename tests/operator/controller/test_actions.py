@@ -126,7 +126,7 @@ def test_plan_actions(pods, status, changes, expected):
     ],
 )
 def test_two_coordinators_never_share_a_volume(old, changes, is_created):
-    status = running_status(coordinator={"attempt": 2})
+    status = running_status(coordinator={"attempt": 2}, checkpointClaim="results" if changes else "")
     assert ("create coordinator-2" in plan(all_pods(c=old), status, changes)) is is_created
 
 

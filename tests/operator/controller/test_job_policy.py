@@ -5,7 +5,7 @@ import pytest
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.reconcile import reconcile
-from support.operator_objects import NOW, SETTINGS, make_job, observe, running_status
+from support.operator_objects import NOW, SETTINGS, make_job, observe
 
 PLACEMENT = SETTINGS.model_copy(
     update={
@@ -172,13 +172,6 @@ def test_what_every_pod_has_may_be_named():
     settings = SETTINGS.model_copy(update={"image_pull_secrets": ("theirs",)})
     assert forbidden_fields(make_job(pod(serviceAccountName="default", imagePullSecrets=[SECRET])), settings) == []
     assert forbidden_fields(make_job(secret_variable("theirs")), settings) != []
-
-
-def test_a_job_that_an_earlier_operator_accepted_keeps_its_account_until_it_changes():
-    changes = pod(serviceAccountName="theirs")
-    assert forbidden_fields(make_job(changes, running_status()), SETTINGS) == []
-    assert forbidden_fields(make_job(changes, running_status(), generation=4), SETTINGS) != []
-    assert forbidden_fields(make_job(changes, running_status(checkpointClaim="")), SETTINGS) != []
 
 
 def test_a_job_that_asks_for_a_queue_is_refused():

@@ -6,7 +6,7 @@ from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.restarts import given_up_workers, restart_coordinator, restart_workers
 from support.operator_objects import NOW, ago, all_pods, later, make_exit, make_job, make_pod, observe, running_status
 
-VOLUME = {"coordinator.checkpoint.claimName": "results"}
+VOLUME = "results"
 
 
 def after_coordinator(pod, changes=None, status=None):
@@ -15,7 +15,7 @@ def after_coordinator(pod, changes=None, status=None):
 
 
 @pytest.mark.parametrize(
-    ("pod", "changes", "expected"),
+    ("pod", "claim", "expected"),
     [
         pytest.param(make_pod(), None, (1, 0, 0), id="running"),
         pytest.param(make_pod(exit=1), None, (2, 1, 0), id="crashed"),
@@ -28,8 +28,8 @@ def after_coordinator(pod, changes=None, status=None):
         pytest.param(make_pod(created_at=ago(336 * 86400)), None, (1, 0, 0), id="certificate expires soon, but no volume"),
     ],
 )
-def test_next_attempt_of_the_coordinator(pod, changes, expected):
-    coordinator = after_coordinator(pod, changes).coordinator
+def test_next_attempt_of_the_coordinator(pod, claim, expected):
+    coordinator = after_coordinator(pod, status=running_status(checkpointClaim=claim or "")).coordinator
     assert (coordinator.attempt, coordinator.restarts, coordinator.disruptions) == expected
     assert coordinator.started is (coordinator.attempt == 1)
 

@@ -33,9 +33,8 @@ def test_run_volume(checkpoint, claim, is_kept):
     assert (mounted(job), keeps_checkpoints(job), created(checkpoint) is not None) == (claim, is_kept, claim == NEW)
 
 
-@pytest.mark.parametrize(("checkpoint", "claim"), [({}, None), ({"volumeClaimTemplate": {}}, "mnist-checkpoint")])
-def test_a_job_that_an_earlier_operator_started_keeps_its_volume(checkpoint, claim):
-    assert mounted(make_job({"coordinator.checkpoint": checkpoint}, running_status())) == claim
+def test_a_job_that_has_started_keeps_its_volume():
+    assert mounted(make_job({}, running_status(checkpointClaim="first"))) == "first"
 
 
 def test_the_template_wins_over_the_chart():
