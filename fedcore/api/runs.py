@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import copy
-import hashlib
 import json
 import os
 import re
@@ -47,7 +46,7 @@ from fedcore.report.tables import Tables, metric_columns, with_all_columns
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_job, load_job, read_job
 from fedcore.supervision.processes import COMMAND
-from fedcore.tasks.sources import hash_sources
+from fedcore.tasks.digest import hash_code, hash_imported_code, project_digest
 from fedcore.views.final_message import closing
 from fedcore.views.terminal import align
 
@@ -370,10 +369,14 @@ def _read_job(job: Mapping[str, Any] | str | Path | None, name: str, given: Mapp
 
 
 def _task_checksum(entrypoint: str, files: Mapping[str, bytes], folder: Path | None) -> str:
-    """Return a SHA-256 of the module that is generated for a task, without comments, or else of the code that the task imports."""
-    if files:
-        return hashlib.sha256(ast.unparse(ast.parse(files[f"{MODULE}.py"])).encode()).hexdigest()
-    return hashlib.sha256(json.dumps(hash_sources(entrypoint, folder), sort_keys=True).encode()).hexdigest()
+    """Return the digest of a task's code. The comments of a generated module do not count."""
+    try:
+        if not files:
+            return project_digest(hash_code(entrypoint, folder))
+        source = files[f"{MODULE}.py"]
+        return project_digest(hash_imported_code(source, folder) | {MODULE: ast.unparse(ast.parse(source))})
+    except ValueError as error:
+        raise RunError(str(error)) from None
 
 
 def _may_be_corrected(run_dir: Path, *, has_own_module: bool) -> bool:

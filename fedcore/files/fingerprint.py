@@ -22,6 +22,15 @@ def fingerprint(path: Path) -> Fingerprint:
     return status.st_mtime_ns, status.st_size, status.st_ino
 
 
+def strict_fingerprint(path: Path) -> tuple[int, ...] | None:
+    """Return the fingerprint with the time of the last status change, which cannot be set back. A new hard link changes it too."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
+
+
 def hash_file(path: Path) -> str:
     """Return the SHA-256 of a file in hex."""
     with path.open("rb") as file:

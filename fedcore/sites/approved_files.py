@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import atexit
-import hashlib
 import importlib.util
 import json
 import marshal
 import os
-import site
-import sys
-import sysconfig
-import tomllib
 import uuid
 import warnings
 from contextlib import suppress
@@ -20,11 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.files.fingerprint import hash_file
+from fedcore.files.fingerprint import hash_file, strict_fingerprint
 from fedcore.files.lock import lock_file
 from fedcore.files.project import is_code, walk_project
 from fedcore.files.sync import write_atomically
-from fedcore.tasks.project import Project, find_project
+from fedcore.tasks.digest import project_digest
+from fedcore.tasks.project import Project, distribution_paths, find_user_project
 from fedcore.tensors.kernels import LIBRARY
 
 if TYPE_CHECKING:
@@ -51,13 +47,11 @@ class ApprovedFiles:
     """Why a file of the project is not covered, by its path. Ignored files are not listed."""
     installed: bool = False
     """Whether the files were installed by a package manager."""
-    paths: dict[str, Path] = field(default_factory=dict, compare=False)
-    """Where each file is, by the same names."""
 
     @property
     def sha256(self) -> str:
         """Checksum of the names and contents, or "" if there are no files. It does not depend on where the project lies."""
-        return hashlib.sha256(json.dumps(sorted(self.digests.items())).encode()).hexdigest() if self.digests else ""
+        return project_digest(self.digests) if self.digests else ""
 
 
 def read_approved_files(entrypoint: str, search_dir: Path | None = None, own_files: Iterable[Path] = ()) -> ApprovedFiles:
@@ -66,7 +60,7 @@ def read_approved_files(entrypoint: str, search_dir: Path | None = None, own_fil
     Parameters
     ----------
     entrypoint, search_dir
-        As for `fedcore.tasks.project.find_project`.
+        As for `fedcore.tasks.project.find_user_project`.
     own_files : iterable of Path
         Files and folders of the site. They are not part of the project, except for code in them.
 
@@ -75,22 +69,21 @@ def read_approved_files(entrypoint: str, search_dir: Path | None = None, own_fil
     ValueError
         A file cannot be read, or an ignore file is invalid.
     """
-    project = _find_flower_app(search_dir) if entrypoint.startswith("fedcore.flower.") else find_project(entrypoint, search_dir)
+    project = find_user_project(entrypoint, search_dir)
     if project is None:
         return ApprovedFiles()
-    name = project.paths[0].relative_to(project.folder).parts[0].partition(".")[0]
     try:
-        if (project.folder / name).resolve() == Path(__file__).resolve().parents[1]:  # FedCore's library differs by machine
-            files = {relative: path for relative, path in _list(project.folder / name) if path.name != LIBRARY}
-            return ApprovedFiles(project.folder, _hash_all(files, bytecode=False), installed=True, paths=files)
-        if _is_library_folder(project.folder):
-            files = dict(_list_modules(project, name))
-            return ApprovedFiles(project.folder, _hash_all(files), installed=True, paths=files)
+        if (project.folder / project.name).resolve() == Path(__file__).resolve().parents[1]:  # FedCore's library differs by machine
+            files = {relative: path for relative, path in _list(project.folder / project.name) if path.name != LIBRARY}
+            return ApprovedFiles(project.folder, _hash_all(files, bytecode=False), installed=True)
+        if project.is_installed:
+            files = dict(_list_modules(project))
+            return ApprovedFiles(project.folder, _hash_all(files), installed=True)
         files, left_out = _list_folder(project.folder, own_files)
-        elsewhere = {relative: path for relative, path in _list_modules(project, name) if not path.is_relative_to(project.folder)}
+        elsewhere = {relative: path for relative, path in _list_modules(project) if not path.is_relative_to(project.folder)}
         files |= {path.relative_to(project.folder).as_posix(): path for path in project.paths if path.is_file()}  # even if it is ignored
         files |= {_unused(key, files): path for key, path in elsewhere.items()}
-        return ApprovedFiles(project.folder, _hash_all(files), left_out, paths=files)
+        return ApprovedFiles(project.folder, _hash_all(files), left_out)
     except OSError as error:
         raise ValueError(f"cannot read the project of {entrypoint}: {error.filename}: {error.strerror}") from None
 
@@ -106,16 +99,6 @@ def describe_changes(before: Mapping[str, str], after: Mapping[str, str]) -> str
 
 
 # -- a project in a folder ----------------------------------------------------------------------------------------------------------------
-
-
-def _find_flower_app(search_dir: Path | None) -> Project | None:
-    """Return the app that FedCore's entrypoint for Flower would run: the one in the job's folder or, without that, on the Python path."""
-    for folder in map(Path, sys.path) if search_dir is None else [search_dir]:
-        file = folder.absolute() / "pyproject.toml"
-        with suppress(OSError, KeyError, TypeError, tomllib.TOMLDecodeError):
-            if "app" in tomllib.loads(file.read_text("utf-8", "replace"))["tool"]["flwr"]:
-                return Project(file.parent, (file,))
-    return None
 
 
 def _list_folder(folder: Path, own_files: Iterable[Path]) -> tuple[dict[str, Path], dict[str, str]]:
@@ -198,42 +181,11 @@ def _read_names(file: Path) -> set[str]:
 # -- an installed distribution ------------------------------------------------------------------------------------------------------------
 
 
-def _is_library_folder(folder: Path) -> bool:
-    """Return whether a folder holds the standard library or installed packages, which are not one project."""
-    standard = Path(sysconfig.get_path("stdlib"))
-    return folder.name in {"site-packages", "dist-packages"} or folder.resolve() in {standard.resolve(), standard.resolve() / "lib-dynload"}
-
-
-def foreign_modules(project: ApprovedFiles, entrypoint: str) -> set[str]:
-    """Return the top-level modules of FedCore and of other distributions that ``pip install --target`` has put into a project's folder."""
-    own = entrypoint.partition(":")[0].partition("/")[0].partition(".")[0]
-    found = [] if project.folder is None else _read_distributions(project.folder, _stamp(project.folder), editable=False)
-    return {"fedcore"}.union(*(modules for modules in found if own not in modules))
-
-
-def _list_modules(project: Project, name: str) -> Iterator[tuple[str, Path]]:
-    """Yield the files of a top-level module, and of all others in its distribution."""
-    installed = _is_library_folder(project.folder)
-    paths = {path if path.is_dir() or path.parent == project.folder else project.folder / name for path in project.paths}
-    for folder in [project.folder] if installed else map(Path, (*site.getsitepackages(), site.getusersitepackages())):
-        for modules in _read_distributions(folder, _stamp(folder), editable=not installed):
-            for other in modules if name in modules else ():
-                if (found := find_project(f"{other}:", project.folder if installed else None)) is not None:
-                    paths.update(found.paths)
-    for path in sorted(paths):
-        if installed or not path.is_relative_to(project.folder):
+def _list_modules(project: Project) -> Iterator[tuple[str, Path]]:
+    """Yield the files of an installed project, or those of an editable one that lie outside its folder."""
+    for path in distribution_paths(project):
+        if project.is_installed or not path.is_relative_to(project.folder):
             yield from _list(path)
-
-
-@lru_cache(maxsize=16)
-def _read_distributions(folder: Path, _stamp: object, *, editable: bool) -> list[set[str]]:
-    """Return the top-level modules of each distribution in a folder. The record of an editable one does not list its files."""
-    found = []
-    for file in folder.glob("*.dist-info/top_level.txt" if editable else "*.dist-info/RECORD"):
-        tops = {line.partition(",")[0].partition("/")[0] for line in file.read_text("utf-8", "replace").splitlines()}
-        names = {top.partition(".")[0] for top in tops if "." not in top or is_code(top)}
-        found.append({name for name in names if name.isidentifier() and name not in {"__pycache__", "fedcore"}})
-    return found
 
 
 def _list(module: Path) -> Iterator[tuple[str, Path]]:
@@ -248,30 +200,21 @@ def _hash_all(files: Mapping[str, Path], *, bytecode: bool = True) -> dict[str, 
     digests = {}
     for name, path in sorted(files.items()):
         with suppress(FileNotFoundError):  # deleted since it was listed
-            digests[name] = _hash(path, _stamp(path))
+            digests[name] = _hash(path, strict_fingerprint(path))
             if bytecode and name.endswith(".py"):
                 cached = Path(importlib.util.cache_from_source(str(path)))
-                if cached.is_file() and _replaces_source(cached, path, _stamp(cached), _stamp(path)):
-                    digests[f"{name} (other bytecode in __pycache__)"] = _hash(cached, _stamp(cached))
+                if cached.is_file() and _replaces_source(cached, path, strict_fingerprint(cached), strict_fingerprint(path)):
+                    digests[f"{name} (other bytecode in __pycache__)"] = _hash(cached, strict_fingerprint(cached))
     return digests
 
 
-def _stamp(path: Path) -> tuple[int, ...] | None:
-    """Return what changes with a file. Unlike the time of modification, the time of the last status change cannot be set back."""
-    try:
-        status = path.stat()
-    except OSError:
-        return None
-    return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
-
-
 @lru_cache(maxsize=2**18)
-def _hash(path: Path, _stamp: object) -> str:
+def _hash(path: Path, _fingerprint: object) -> str:
     return hash_file(path)
 
 
 @lru_cache(maxsize=2**16)
-def _replaces_source(cached: Path, source: Path, *_stamps: object) -> bool:
+def _replaces_source(cached: Path, source: Path, *_fingerprints: object) -> bool:
     """Return whether Python would run this bytecode although it is not that of the source. PEP 552 describes the header."""
     data, text, status = cached.read_bytes(), source.read_bytes(), source.stat()
     flags, key = int.from_bytes(data[4:8], "little"), data[8:16]

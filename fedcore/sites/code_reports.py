@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
 import time
 from collections import Counter
@@ -12,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field, TypeAdapter, ValidationError
 
 from fedcore.sites.offers import ExpectedCode
+from fedcore.tasks.digest import DIGEST_CHARS, project_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -33,7 +32,7 @@ _REPORT = TypeAdapter(
 
 def code_digest(code: Mapping[str, str]) -> str:
     """Return one checksum for the result of `fedcore.sites.same_code.read_code`."""
-    return hashlib.sha256(json.dumps(sorted(code.items())).encode()).hexdigest()[:16]
+    return project_digest(code)[:DIGEST_CHARS]
 
 
 class CodeReports:

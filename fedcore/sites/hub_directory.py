@@ -18,7 +18,6 @@ from fedcore.auth.tokens import create_key, read_key
 from fedcore.files.strict_model import Model
 from fedcore.files.sync import write_atomically
 from fedcore.process.options import is_loopback
-from fedcore.sites.approved_files import read_approved_files
 from fedcore.sites.invitation import Invitation, Reply, check_address
 from fedcore.sites.same_code import read_code
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job
@@ -247,7 +246,7 @@ def _with_code(draft: Draft, project: Path) -> dict[str, Any]:
         raise ValueError(f"{draft.source} has no sites; name them, for example with --sites hospital-a,hospital-b,hospital-c")
     data: dict[str, Any] = draft.data
     entrypoint = spec.task.worker_entrypoint
-    if files := read_code(read_approved_files(entrypoint, project), entrypoint, spec.workers.code.may_differ):
+    if files := read_code(entrypoint, project, spec.workers.code.may_differ):
         data["spec"]["workers"]["code"] = {**(data["spec"]["workers"].get("code") or {}), "files": files}
     return data
 

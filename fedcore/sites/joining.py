@@ -115,7 +115,7 @@ def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path
 def _find_problems(policy: SitePolicy, offer: Offer, expected: ExpectedCode) -> list[str]:
     try:
         project = read_approved_files(offer.entrypoint, None, policy.own_files)
-        code = read_code(project, offer.entrypoint, expected.may_differ)
+        code = read_code(offer.entrypoint, may_differ=expected.may_differ)
     except ValueError as error:
         return [str(error)]
     decision = decide(policy, offer, project.sha256, None, started=0, deviated=0)

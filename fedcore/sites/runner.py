@@ -645,7 +645,7 @@ class SiteRunner:
                 return SiteDecision("refused", "its list of partners has another key or other slots for this site")
             if expected is None:
                 return decision
-            code = read_code(job.files, offer.entrypoint, expected.may_differ)
+            code = read_code(offer.entrypoint, may_differ=expected.may_differ)
         except ValueError as error:
             return SiteDecision("refused", str(error))
         difference = find_difference(expected, code)

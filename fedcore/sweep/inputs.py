@@ -7,27 +7,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.files.fingerprint import hash_file
-from fedcore.tasks.sources import hash_sources
+from fedcore.tasks.digest import hash_code
 
 if TYPE_CHECKING:
     from fedcore.spec import FederatedJob
 
 
 def read_inputs(job: FederatedJob, job_dir: Path) -> dict[str, str]:
-    """Return the SHA-256 of the task's and the strategy's code and of the initial weights, and the path of the data directory, by name.
+    """Return checksums of the task's and the strategy's code and of the initial weights, and the path of the data directory, by name.
 
-    The code is the entrypoint's module or package, and all that it imports from ``job_dir``, directly or indirectly. Other installed
-    libraries and the contents of data files are not covered.
+    Other installed libraries and the contents of data files are not covered.
 
     Raises
     ------
-    OSError
+    OSError, ValueError
         A file cannot be read.
     """
     task = job.spec.task
-    inputs = hash_sources(task.worker_entrypoint, job_dir)
+    inputs = hash_code(task.worker_entrypoint, job_dir)
     if job.spec.strategy is not None:
-        inputs |= hash_sources(job.spec.strategy.entrypoint, job_dir)
+        inputs |= hash_code(job.spec.strategy.entrypoint, job_dir)
     if task.initial_weights:
         inputs["the initial weights"] = hash_file(Path(task.initial_weights))
     if data := os.environ.get("FEDCORE_DATA"):

@@ -121,6 +121,8 @@ class Sweep:
             return read_inputs(job, self._job_dir)
         except OSError as error:
             raise SweepError(f"{error.filename} cannot be read: {error.strerror or error}") from None
+        except ValueError as error:
+            raise SweepError(str(error)) from None
 
     def _differences(self, trial: Trial) -> list[str]:
         """Return the fields and inputs in which an existing run differs from its trial."""

@@ -6,11 +6,21 @@ import ast
 import importlib
 import importlib.machinery
 import importlib.util
+import site
 import sys
+import sysconfig
+import tomllib
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from fedcore.files.fingerprint import strict_fingerprint
+from fedcore.files.project import is_code
 from fedcore.tasks.errors import EntrypointError
+
+FLOWER_ENTRYPOINTS = "fedcore.flower."
+"""Prefix of the entrypoints that run the Flower app in the job's folder."""
 
 
 class Project(NamedTuple):
@@ -20,6 +30,17 @@ class Project(NamedTuple):
     """The job's folder, or the entry of ``sys.path``. A script is ``folder / entrypoint``."""
     paths: tuple[Path, ...]
     """The script, the top-level module, or the folders of the top-level package."""
+
+    @property
+    def name(self) -> str:
+        """Name of the top-level module or package."""
+        return self.paths[0].relative_to(self.folder).parts[0].partition(".")[0]
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether ``folder`` holds the standard library or installed packages, rather than one project."""
+        standard = Path(sysconfig.get_path("stdlib")).resolve()
+        return self.folder.name in {"site-packages", "dist-packages"} or self.folder.resolve() in {standard, standard / "lib-dynload"}
 
 
 def is_script(entrypoint: str) -> bool:
@@ -75,3 +96,44 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
     places = [Path(place).absolute() for spec in found for place in spec.submodule_search_locations or [spec.origin or ""] if place]
     paths = tuple(dict.fromkeys(path for path in places if path.exists()))
     return Project(paths[0].parent, paths) if paths else None
+
+
+def find_user_project(entrypoint: str, search_dir: Path | None = None) -> Project | None:
+    """Like `find_project`, but for one of the `FLOWER_ENTRYPOINTS` return the app that it would run, with its ``pyproject.toml``."""
+    if not entrypoint.startswith(FLOWER_ENTRYPOINTS):
+        return find_project(entrypoint, search_dir)
+    for folder in map(Path, sys.path) if search_dir is None else [search_dir]:
+        file = folder.absolute() / "pyproject.toml"
+        with suppress(OSError, KeyError, TypeError, tomllib.TOMLDecodeError):
+            if "app" in tomllib.loads(file.read_text("utf-8", "replace"))["tool"]["flwr"]:
+                return Project(file.parent, (file,))
+    return None
+
+
+def distribution_paths(project: Project) -> list[Path]:
+    """Return the project's top-level module or package, and all others of the distribution that it was installed with."""
+    installed = project.is_installed
+    paths = {path if path.is_dir() or path.parent == project.folder else project.folder / project.name for path in project.paths}
+    for folder in [project.folder] if installed else map(Path, (*site.getsitepackages(), site.getusersitepackages())):
+        for modules in _read_distributions(folder, strict_fingerprint(folder), editable=not installed):
+            for other in modules if project.name in modules else ():
+                if (found := find_project(f"{other}:", project.folder if installed else None)) is not None:
+                    paths.update(found.paths)
+    return sorted(paths)
+
+
+def foreign_modules(project: Project) -> set[str]:
+    """Return the top-level modules of FedCore and of other distributions that ``pip install --target`` has put into a project's folder."""
+    found = _read_distributions(project.folder, strict_fingerprint(project.folder), editable=False)
+    return {"fedcore"}.union(*(modules for modules in found if project.name not in modules))
+
+
+@lru_cache(maxsize=16)
+def _read_distributions(folder: Path, _fingerprint: object, *, editable: bool) -> list[set[str]]:
+    """Return the top-level modules of each distribution in a folder. The record of an editable one does not list its files."""
+    found = []
+    for file in folder.glob("*.dist-info/top_level.txt" if editable else "*.dist-info/RECORD"):
+        tops = {line.partition(",")[0].partition("/")[0] for line in file.read_text("utf-8", "replace").splitlines()}
+        names = {top.partition(".")[0] for top in tops if "." not in top or is_code(top)}
+        found.append({name for name in names if name.isidentifier() and name not in {"__pycache__", "fedcore"}})
+    return found

@@ -19,7 +19,6 @@ from fedcore.sites.offers import Offer
 from fedcore.sites.policy import HubAddress, PolicyGuard
 from fedcore.sites.runner import Approval, SiteRunner, SiteSettings
 from fedcore.tasks.project import find_project
-from fedcore.tasks.sources import hash_sources
 
 FILES = {"own_task.py": "import helper", "helper.py": "STEP = 1", "src/train.py": "import near", "src/near.py": "", "conf/a.json": "[1]"}
 
@@ -175,11 +174,6 @@ def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(project, mo
     runner._take_answer(hub, ((offer,), ""))
     runner._judge(job, approval)
     assert (job.state, job.why.partition(": ")[2]) == ("waiting", "extra.py added, helper.py changed")
-
-
-def test_resuming_depends_only_on_imported_code(project):
-    assert hash_sources("own_task:task", project).keys() == {"own_task.py", "helper.py"}
-    assert hash_sources("src/train.py", project).keys() == {"src/train.py", "src/near.py"}
 
 
 def test_the_project_of_a_flower_app_is_the_app(project):

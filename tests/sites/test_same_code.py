@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.sites.approved_files import read_approved_files
 from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import HubAddress
@@ -29,7 +28,7 @@ def code_in(folder, files, entrypoint="own_task:task", may_differ=()):
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    return read_code(read_approved_files(entrypoint, folder), entrypoint, may_differ)
+    return read_code(entrypoint, folder, may_differ)
 
 
 def spec_with(code=None, suspended=""):
