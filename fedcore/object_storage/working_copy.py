@@ -149,7 +149,7 @@ class WorkingCopy:
             if attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0] and attempt < found.attempt:
                 raise SupersededError(f"a later coordinator has taken over {self.bucket.url}; this one stops without writing to it")
             if checked != (checked := (found.run_id, found.files.get(JOB))):
-                self._check_location(job, found)
+                self._check_location(job, found, is_new_job=attempt is not None and attempt[0] != found.uid)
                 continue  # that took time, in which the predecessor may have committed
             writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
             taken = found.model_copy(update={**writer, "serial": found.serial + 1})
@@ -164,7 +164,7 @@ class WorkingCopy:
         if SUMMARY in self.manifest.files and not self.manifest.published and (self._run_dir / MODEL).exists():
             self.publish()
 
-    def _check_location(self, job: FederatedJob, found: Manifest) -> None:
+    def _check_location(self, job: FederatedJob, found: Manifest, *, is_new_job: bool) -> None:
         url, run_dir = self.bucket.url, self._run_dir
         if not found.epoch and (other := [key for key in self.bucket.keys() if not key.startswith((PROBES, MANIFEST))]):  # noqa: SIM118
             if Manifest.read(self.bucket)[0].epoch:  # a run has just started there
@@ -176,9 +176,13 @@ class WorkingCopy:
             if damaged := download_file(self.bucket, found.files[JOB], Path(folder, JOB)):
                 raise BucketError(f"{damaged[0]}, the run's {JOB}, is missing or damaged; restore it from a backup")
             try:
-                check_same_job(job, Path(folder))
+                before = check_same_job(job, Path(folder))
             except RunMismatchError as error:
                 raise BucketError(describe_mismatch(error, Path(folder), url)) from None
+        # The job that has started the run may continue it with corrected code. A new job would pass off the old model as its result.
+        old, new = before.spec.project, job.spec.project
+        if is_new_job and old is not None and new is not None and old.sha256 != new.sha256:
+            raise BucketError(f"{url} contains a run of different code ({old.sha256[:12]}, not {new.sha256[:12]}); choose another prefix")
         if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
             raise BucketError(f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose another directory")
 

@@ -3,7 +3,7 @@
 import json
 import operator
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import obstore
 import pytest
@@ -19,6 +19,7 @@ from fedcore.object_storage.working_copy import WorkingCopy
 from fedcore.report.run_directory import EVENTS, JOB, LEDGER, MODEL, STATE, SUMMARY, VERSIONS, RunDirectoryError
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
+from support.checkpoints import write_checkpoint
 from support.events import event_line
 
 URL = "s3://bucket/run"
@@ -59,8 +60,7 @@ class Machine:
             file.write(content)
 
     def close_round(self, number, weights=None):
-        self.write(f"{VERSIONS}/{number:06d}.safetensors", weights or os.urandom(250))
-        self.write(f"{VERSIONS}/{number:06d}.json", json.dumps({"version": number}).encode())
+        write_checkpoint(self.folder / VERSIONS, number, weights or os.urandom(250))
         for path in (self.folder / VERSIONS).glob(f"{number - 2:06d}.*"):
             path.unlink()
         self.append(EVENTS, event_line("worker_left", worker=f"worker-{number}"))
@@ -290,6 +290,24 @@ def test_another_job_is_refused_and_the_running_one_goes_on(machine, job, messag
         machine("new").start(job)
     assert objects() == before
     old.close_round(1)
+
+
+@pytest.mark.parametrize(
+    ("uid", "digit", "is_refused"),
+    [
+        pytest.param("second", "b", True, id="a new job with other code"),
+        pytest.param("second", "a", False, id="a new job with the same code"),
+        pytest.param("first", "b", False, id="the same job with corrected code"),
+    ],
+)
+def test_the_code_is_part_of_a_runs_identity(machine, uid, digit, is_refused):
+    first, second = (make_job(project={"configMaps": ["code"], "sha256": one * 64}) for one in ("a", digit))
+    old = machine("old")
+    old.copy.take_over(first, ("first", 1))
+    old.begin(first)
+    old.copy.commit(uid="first")
+    with pytest.raises(BucketError, match=r"different code .*; choose another prefix") if is_refused else nullcontext():
+        machine("new").copy.take_over(second, (uid, 2))
 
 
 def test_a_prefix_with_other_objects_is_refused(machine):
