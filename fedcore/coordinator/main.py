@@ -31,7 +31,7 @@ from fedcore.coordinator.server.application import HttpPage
 from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.server.viewers import Viewers
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
-from fedcore.coordinator.storage.event_log import EventLog, append_missing_events, last_size, running_times
+from fedcore.coordinator.storage.event_log import EventLog, append_missing_events
 from fedcore.coordinator.storage.recovery import recover
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
@@ -64,6 +64,7 @@ from fedcore.report.run_directory import (
     read_end,
     reopen_run,
 )
+from fedcore.report.run_state import RunState
 from fedcore.report.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
 from fedcore.spec.loading import InvalidJobError, dump_job
 from fedcore.tensors.kernels import kernels
@@ -334,8 +335,8 @@ class Coordinator:
         reopen_run(options.run_dir, self._continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
         write_atomically(options.run_dir / JOB, dump_job(job))
-        started = next((event for event in event_log.past(RunStarted) if isinstance(event, RunStarted)), None)
-        run_id = (started and started.run_id) or (resumed and resumed.state.get("run_id")) or secrets.token_hex(8)
+        past = RunState.of(event_log.past())
+        run_id = (past.started and past.started.run_id) or (resumed and resumed.state.get("run_id")) or secrets.token_hex(8)
         event_log.on_round = self._trackers.log_round
         spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         self._trackers.on_run_start(RunInfo(job.name, run_id, event_log.resume, spec, options.run_dir.absolute()))
@@ -345,26 +346,25 @@ class Coordinator:
         if resumed is not None and saved is not None and sums is not None:
             saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
         try:
-            recovery = recover(event_log, versions.damage, resumed, sums)
+            recovery = recover(past, versions.damage, resumed, sums)
         except StartupError:
             event_log.close()
             raise
         curator = open_curator(job, options.run_dir / LEDGER, run_id, 0 if resumed is None else resumed.version)
-        active_seconds, lost_seconds = running_times(event_log.past())
         engine = build_engine(
             job.spec,
             run_id,
             loop_now,
             saved=saved,
-            active_seconds=active_seconds,
-            lost_seconds=lost_seconds,
+            active_seconds=past.active_seconds,
+            lost_seconds=past.lost_seconds,
             evaluations=recovery.evaluations,
             held=recovery.held,
             rollbacks=recovery.rollbacks,
             curator=curator,
         )
         counters = self._observe(engine, event_log)
-        if started is None:
+        if past.started is None:
             settings = {
                 "seed": job.spec.seed,
                 "aggregation": job.spec.algorithm_name,
@@ -375,7 +375,7 @@ class Coordinator:
             if resumed is not None:
                 append_missing_events(event_log, resumed)
             event_log.append(CoordinatorResumed(round=engine.current_round + 1, version=engine.version))
-            if engine.size != last_size(event_log):
+            if past.size is None or engine.size != past.size.model_dump(include=set(engine.size)):
                 event_log.append(SpecChanged(**engine.size))
         for event in recovery.events:
             event_log.append(event)
@@ -531,7 +531,11 @@ class DeliveringCoordinator(Coordinator):
         versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
         final, end, sites = versions.newest(), read_end(run_dir), find_undelivered(run_dir)
         event_log = EventLog(run_dir, self._options.events_fd)
-        lost = [event.problem for event in recover(event_log, versions.damage, final, None).events if isinstance(event, RolledBack)]
+        lost = [
+            event.problem
+            for event in recover(RunState.of(event_log.past()), versions.damage, final, None).events
+            if isinstance(event, RolledBack)
+        ]
         if lost or final is None or end is None:
             event_log.close()
             raise StartupError(f"the final model cannot be delivered: {'; '.join(lost) or 'it is missing'}; restore it from a backup")

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.protocol.events import (
     BaselineMissing,
     ClientStateLost,
-    ClockJumped,
     CoordinatorResumed,
     Event,
     FileDamaged,
@@ -37,6 +35,7 @@ from fedcore.protocol.events import (
     WorkerRegistered,
 )
 from fedcore.protocol.reasons import Phase, Result
+from fedcore.report.run_state import RunState
 from fedcore.report.tables import Tables, quantile, with_all_columns
 from fedcore.spec.main_metric import leading_metric, main_first
 from fedcore.text import first_names, natural_order
@@ -250,45 +249,31 @@ class RunHistoryBuilder:
     """Builds a history from events."""
 
     def __init__(self) -> None:
+        self._state = RunState()
         self._tables = Tables()
         self._rows: list[dict[str, Any]] = []
         self._entries: dict[str, dict[int, WorkerRound]] = {}
-        self._measured: dict[int, dict[str, float]] = {}
         self._measured_at: dict[int, float] = {}
         self._incidents: list[Incident] = []
         self._first_opened: dict[int, datetime] = {}
         self._outages: dict[int, float] = {}
         self._restarts: dict[str, int] = {}
-        self._started_at: datetime | None = None
-        self._declared: int | None = None
         self._round = 0
         self._trained: dict[str, dict[int, float]] = {}
-        self._latest: VersionEvaluated | None = None
-        self._detailed: VersionEvaluated | None = None
-        self._pooled: set[str] = set()
-        self._noisy: set[str] = set()
-        self._server: set[str] = set()
-        self._evaluators = 0
         self._sites: list[SiteEvaluated] = []
         self._missing_baselines: list[BaselineMissing] = []
 
     def feed(self, event: Event) -> None:
         """Add the next event."""
+        self._state.feed(event)
         self._rows += (row.values for row in self._tables.feed(event) if row.table == "rounds")
         if (found := describe_incident(event)) is not None:
             self._incidents.append(Incident(event.time, self._round, *found))
         match event:
             case RunStarted():
-                self._started_at = self._started_at or event.time
-                self._declared, self._evaluators = event.workers, event.evaluators or 0
                 self._measured_at[0] = 0.0
-            case ClockJumped() if self._started_at is not None:
-                self._started_at += timedelta(seconds=event.seconds)
             case RunContinued():
-                self._started_at = self._started_at and self._started_at + timedelta(seconds=event.paused_s)
                 self._sites, self._missing_baselines = [], []  # they are about a model that is no longer the final one
-            case SpecChanged():
-                self._declared = event.workers
             case WorkerRegistered(kind="restart"):
                 self._restarts[event.worker] = self._restarts.get(event.worker, 0) + 1
             case RoundOpened():
@@ -299,12 +284,6 @@ class RunHistoryBuilder:
                 self._receive_update(event)
             case UpdateCompared():
                 self._entry(event).compared = event
-            case VersionEvaluated():
-                self._measured[event.version] = dict(event.metrics)
-                self._latest, self._detailed = event, event if event.details else self._detailed
-                self._pooled = (self._pooled - event.metrics.keys()) | set(event.pooled or ())
-                self._noisy.update(event.noisy or ())
-                self._server = (self._server - event.metrics.keys()) | set(event.server or ())
             case SiteEvaluated():
                 self._sites.append(event)
             case BaselineMissing():
@@ -321,29 +300,30 @@ class RunHistoryBuilder:
         for entries in self._entries.values():
             for number, entry in entries.items():
                 entry.pending = number in still_open and not (entry.accepted or entry.late)
+        state = self._state
+        last_with = {name: event for event in state.evaluations for name in event.metrics}
         return RunHistory(
             rounds=rows,
             entries={worker: self._entries[worker] for worker in sorted(self._entries, key=natural_order)},
-            measured=self._measured,
+            measured=state.measured,
             measured_at=self._measured_at,
             incidents=self._incidents,
             outages=self._outages,
-            declared=self._declared,
+            declared=None if state.size is None else state.size.workers,
             restarts=self._restarts,
             trained=self._trained,
-            latest=self._latest,
-            detailed=self._detailed,
-            pooled=frozenset(self._pooled),
-            noisy=frozenset(self._noisy),
-            server=frozenset(self._server),
-            evaluators=self._evaluators,
+            latest=state.evaluations[-1] if state.evaluations else None,
+            detailed=next((event for event in reversed(state.evaluations) if event.details), None),
+            pooled=frozenset(name for name, event in last_with.items() if name in (event.pooled or ())),
+            noisy=frozenset(name for event in state.evaluations for name in event.noisy or ()),
+            server=frozenset(name for name, event in last_with.items() if name in (event.server or ())),
+            evaluators=state.evaluators,
             sites=self._sites,
             missing_baselines=self._missing_baselines,
         )
 
     def _close_round(self, event: RoundClosed) -> None:
-        if self._started_at is not None:
-            self._measured_at[event.round] = (event.time - self._started_at).total_seconds()
+        self._measured_at[event.round] = self._state.seconds_until(event)
         for name, value in {**(event.train_metrics or {}), "loss": event.train_loss}.items():
             if value is not None:
                 self._trained.setdefault(name, {})[event.round] = value

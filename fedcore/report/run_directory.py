@@ -27,13 +27,13 @@ from fedcore.protocol.events import (
     RunContinued,
     RunFinished,
     RunStarted,
-    WorkerRegistered,
     current_time,
     format_time,
     parse_event,
 )
 from fedcore.protocol.reasons import EARLY_STOPS, Phase
 from fedcore.protocol.strategy import NOTES
+from fedcore.report.run_state import RunState
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.spec.loading import InvalidJobError, dump_job, load_job
 from fedcore.spec.models import DEFINING_PARTS, FIXED_EVALUATION
@@ -569,9 +569,5 @@ def _wait_for_predecessor(path: Path) -> None:
 
 
 def _attempts(path: Path) -> dict[str, int]:
-    attempts: dict[str, int] = {}
-    for event in read_events(path / EVENTS):
-        attempts["coordinator"] = event.resume + 1
-        if isinstance(event, WorkerRegistered):
-            attempts[event.worker] = max(attempts.get(event.worker, 0), event.attempt)
-    return attempts
+    state = RunState.of(read_events(path / EVENTS))
+    return {} if state.last is None else {"coordinator": state.last.resume + 1, **state.attempts}

@@ -5,35 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedcore.protocol.events import (
-    ClientStateLost,
-    ClientsUnbatched,
-    ClockJumped,
-    Event,
-    FileDamaged,
-    FinishFailed,
-    ModelDelivered,
-    PrecisionLost,
-    RolledBack,
-    RoundClosed,
-    RoundOpened,
-    RunContinued,
-    RunFinished,
-    RunStarted,
-    SpecChanged,
-    UpdateReceived,
-    VersionEvaluated,
-    WorkerRegistered,
-)
-from fedcore.protocol.reasons import EXIT_CODE, EndReason, Outcome, Phase, Result
+from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
+from fedcore.report.run_state import RunState
 from fedcore.spec.main_metric import TEST_PREFIX
 from fedcore.text import count, first_names, printable
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping
     from pathlib import Path
 
-_RESULT_NAMES = {Result.ACCEPTED: "accepted", Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
+    from fedcore.protocol.events import Event, VersionEvaluated
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,160 +55,54 @@ def summarize(
     worker_restarts, coordinator_restarts
         Numbers counted by the supervisor. By default, they are derived from the events.
     """
-    started: RunStarted | None = None
-    finished: RunFinished | None = None
-    last: Event | None = None
-    size: RunStarted | SpecChanged | None = None
-    with_quorum: dict[int, bool] = {}
-    """Whether each completed round had its quorum."""
-    opened: RoundOpened | None = None
-    epsilon: float | None = None
-    latest: set[str] = set()
-    """Workers with an accepted update in the latest round."""
-    late: set[tuple[int, int, str]] = set()
-    """Late updates that count: the coordinator process that received them, the round that they count in, and the worker."""
-    evaluations: dict[int, VersionEvaluated] = {}
-    reached: list[VersionEvaluated] = []
-    evaluated: VersionEvaluated | None = None
-    updates = dict.fromkeys(_RESULT_NAMES.values(), 0)
-    attempts: dict[str, int] = {}
-    trainers: dict[str, None] = {}
-    contributors: set[str] = set()
-    """Workers whose updates are in the model."""
-    unfinished: dict[str, str] = {}
-    """Workers that could not finish, with the reason."""
-    imprecise: set[str] = set()
-    unbatched: dict[str, None] = {}
-    transferred = _Transferred()
-    skipped_seconds = 0.0
-    state_lost: dict[str, int] = {}
-    delivered: set[str] = set()
-    rollbacks: list[dict[str, Any]] = []
-    damaged: dict[object, str] = {}
-
-    def after_round(end: RoundOpened | RoundClosed) -> set[str]:
-        counted = latest | {worker for resume, number, worker in late if (resume, number) == (end.resume, end.round)}
-        return contributors | counted
-
-    for event in events:
-        last = event
-        match event:
-            case RunStarted():
-                started, size = started or event, event
-            case SpecChanged():
-                size = event
-            case WorkerRegistered():
-                attempts[event.worker] = max(attempts.get(event.worker, 1), event.attempt)
-                if event.samples or not (started and started.evaluators):
-                    trainers[event.worker] = None
-            case RoundOpened():
-                if opened is not None and opened.round < event.round and opened.round not in with_quorum:
-                    with_quorum[opened.round] = len(latest) >= opened.required  # the coordinator was killed before it could log the end
-                    contributors = after_round(opened)
-                opened, latest = event, set()
-                transferred.add(event)
-            case UpdateReceived():
-                updates[_RESULT_NAMES[event.result]] += 1
-                if event.result is Result.ACCEPTED and opened is not None and event.round == opened.round:
-                    latest.add(event.worker)
-                if event.counts_in is not None:
-                    late.add((event.resume, event.counts_in, event.worker))
-            case RoundClosed():
-                epsilon = event.epsilon
-                updates["rejected"] += event.clients_rejected or 0
-                for name, clients in (("empty", event.clients_empty), ("budget_spent", event.clients_spent)):
-                    if clients:
-                        updates[name] = updates.get(name, 0) + clients
-                if event.outcome is not Outcome.ABORTED:
-                    with_quorum[event.round] = event.accepted >= event.required
-                    if len(with_quorum) < event.round:  # the log lacks rounds, because files were lost or restored
-                        with_quorum = dict.fromkeys(range(1, event.round), True) | with_quorum
-                    contributors = after_round(event)
-                    if evaluated is not None and evaluated.final:  # the run was continued, and model selection has forgotten its end
-                        del evaluations[evaluated.version]
-                        evaluated = evaluations[max(evaluations)] if evaluations else None
-                late = {entry for entry in late if entry[1] > event.round}
-            case VersionEvaluated():
-                evaluated = evaluations[event.version] = event
-                reached += [event] if event.reached_target else []
-            case FinishFailed():
-                unfinished[event.worker] = event.reason
-            case ClockJumped():
-                skipped_seconds += event.seconds
-            case RunContinued():
-                skipped_seconds, unfinished = skipped_seconds + event.paused_s * (started is not None), {}
-            case ModelDelivered():
-                delivered.add(event.site)
-                unfinished = {name: why for name, why in unfinished.items() if name not in event.workers}
-            case ClientStateLost():
-                state_lost[event.worker] = event.round
-            case FileDamaged():
-                damaged[event.version] = event.problem
-            case RolledBack():
-                kept = event.version or 0
-                rollbacks.append({"round": kept, "problem": event.problem})
-                with_quorum = {number: met for number, met in with_quorum.items() if number <= kept}
-                evaluations = {number: one for number, one in evaluations.items() if number <= kept}
-                opened, evaluated = None, evaluations[max(evaluations)] if evaluations else None
-                reached = [one for one in reached if one.version <= kept]
-            case ClientsUnbatched():
-                unbatched[event.reason] = None
-            case PrecisionLost():
-                imprecise.update(event.tensors)
-            case RunFinished():
-                finished = event
-                transferred.add(event)
-            case _:
-                pass
-
+    state = RunState.of(events)
+    started, finished, size, evaluated = state.started, state.finished, state.size, state.evaluated
     if finished is not None:
         end_fields = {"phase": str(finished.phase), "reason": finished.reason, "message": finished.message, "exit_code": finished.exit_code}
     else:
         end = end or End(Phase.INTERRUPTED, EndReason.INTERRUPTED, "the run has not ended; it can be resumed")
         end_fields = {"phase": str(end.phase), "reason": str(end.reason), "message": end.message, "exit_code": end.exit_code}
-    until = finished or last
-    undelivered = [site for site in (finished and finished.undelivered) or () if site not in delivered]
-    duration = (until.time - started.time).total_seconds() - skipped_seconds if started is not None and until is not None else 0.0
-    final = evaluated is not None and evaluated.version == max(with_quorum, default=0)
-    evaluators = 0 if started is None else started.evaluators or 0
+    until = finished or state.last
+    undelivered = [site for site in (finished and finished.undelivered) or () if site not in state.delivered]
+    final = evaluated is not None and evaluated.version == max(state.with_quorum, default=0)
+    evaluators, rollbacks = state.evaluators, [{"round": one.version or 0, "problem": one.problem} for one in state.rollbacks]
     return {
         "schema": 1,
         "job": job if started is None else started.job,
         "aggregation": None if started is None else started.aggregation,
         "run_id": "" if started is None else started.run_id,
         **end_fields,
-        "rounds_completed": len(with_quorum),
+        "rounds_completed": len(state.with_quorum),
         "rounds_target": None if size is None else size.rounds,
         "metrics": (dict(evaluated.metrics) or None) if final and evaluated is not None else None,
-        **({} if evaluated is None else _selection(evaluations, evaluated, reached, evaluators)),
+        **({} if evaluated is None else _selection(state, evaluated)),
         **({"evaluators": evaluators} if evaluators else {}),
-        **({} if epsilon is None else {"epsilon": epsilon}),
-        "duration_s": round(duration, 3),
-        "quorum": {"required": None if size is None else size.required, "rounds_with_quorum": sum(with_quorum.values())},
-        "updates": updates,
-        "workers_left_out": _left_out(trainers, contributors, 0 if size is None else size.workers - evaluators),
-        "workers_unfinished": unfinished,
+        **({} if state.epsilon is None else {"epsilon": state.epsilon}),
+        "duration_s": 0.0 if until is None else round(state.seconds_until(until), 3),
+        "quorum": {"required": None if size is None else size.required, "rounds_with_quorum": sum(state.with_quorum.values())},
+        "updates": state.updates,
+        "workers_left_out": _left_out(state.trainers, state.contributors, 0 if size is None else size.workers - evaluators),
+        "workers_unfinished": state.unfinished,
         **({"sites_undelivered": undelivered} if undelivered else {}),
-        **({"tensors_imprecise": sorted(imprecise)} if imprecise else {}),
-        **({"clients_unbatched": list(unbatched)} if unbatched else {}),
-        **({"best_damaged": damaged[best]} if (best := evaluated and evaluated.best_version) in damaged else {}),
-        **({"workers_lost_state": state_lost} if state_lost else {}),
+        **({"tensors_imprecise": sorted(state.imprecise)} if state.imprecise else {}),
+        **({"clients_unbatched": list(state.unbatched)} if state.unbatched else {}),
+        **({"best_damaged": state.damaged[best]} if (best := evaluated and evaluated.best_version) in state.damaged else {}),
+        **({"workers_lost_state": state.state_lost} if state.state_lost else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
-        "worker_restarts": sum(a - 1 for a in attempts.values()) if worker_restarts is None else worker_restarts,
+        "worker_restarts": sum(a - 1 for a in state.attempts.values()) if worker_restarts is None else worker_restarts,
         "coordinator_restarts": (0 if until is None else until.resume) if coordinator_restarts is None else coordinator_restarts,
-        "bytes": {"sent": transferred.sent, "received": transferred.received},
+        "bytes": {"sent": state.traffic.sent, "received": state.traffic.received},
         "run_dir": str(run_dir.absolute()),
     }
 
 
-def _selection(
-    evaluations: Mapping[int, VersionEvaluated], last: VersionEvaluated, reached: Sequence[VersionEvaluated], evaluators: int
-) -> dict[str, Any]:
+def _selection(state: RunState, last: VersionEvaluated) -> dict[str, Any]:
     """Return what the evaluations say besides the final metrics. Keys without a value are omitted."""
     main, partial = last.main_metric or "", last.metric_samples or {}
+    evaluations = state.selectable
 
     def is_test(name: str) -> bool:
-        return bool(evaluators) and name.startswith(TEST_PREFIX)
+        return bool(state.evaluators) and name.startswith(TEST_PREFIX)
 
     def total(event: VersionEvaluated, name: str) -> int:
         return event.test_samples or 0 if is_test(name) else event.samples
@@ -245,7 +120,7 @@ def _selection(
         return found
 
     best = None if last.best_version is None else evaluations.get(last.best_version)
-    first = min(reached, key=lambda event: event.version, default=None)
+    first = min((event for event in state.evaluations if event.reached_target), key=lambda event: event.version, default=None)
     is_missed = first is not None and first.version == last.version and main in last.metrics and not last.reached_target
     known = {
         "metrics_pooled": last.pooled,
@@ -340,21 +215,3 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         advice = "raise transport.exactBytes, or use transport.upload: fixed64"
         sentences.append(f"secure aggregation lost precision in {first_names(imprecise, 5)}; {advice}")
     return sentences
-
-
-class _Transferred:
-    """Bytes sent and received in a run, added up from the totals that each coordinator process logs."""
-
-    def __init__(self) -> None:
-        self.sent = self.received = 0
-        self._resume = self._process_sent = self._process_received = 0
-
-    def add(self, event: RoundOpened | RunFinished) -> None:
-        if event.resume != self._resume:
-            self._resume, self._process_sent, self._process_received = event.resume, 0, 0
-        if event.bytes_sent is not None:
-            self.sent += event.bytes_sent - self._process_sent
-            self._process_sent = event.bytes_sent
-        if event.bytes_received is not None:
-            self.received += event.bytes_received - self._process_received
-            self._process_received = event.bytes_received

@@ -27,6 +27,7 @@ from fedcore.protocol.events import (
     WorkerLost,
 )
 from fedcore.protocol.reasons import Outcome, Result
+from fedcore.report.run_state import Traffic
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:
@@ -187,8 +188,7 @@ class Tables:
         self._latest: _Round | None = None
         self._before_first = _Round(0, datetime.fromtimestamp(0, UTC))
         """Counts from before round 1, which are added to its row."""
-        self._bytes_sent = self._bytes_received = 0
-        self._resume = 0
+        self._traffic = Traffic()
         self._round_columns = _MetricColumns(ROUND_COLUMNS, "")
         self._update_columns = _MetricColumns(UPDATE_COLUMNS, _EVAL_PREFIX)
         self._main_metric: str | None = None
@@ -197,7 +197,7 @@ class Tables:
         """Add the next event, and return the rows that it completes."""
         match event:
             case RoundOpened():
-                self._count_bytes(event)
+                self._current.add_bytes(*self._traffic.add(event))
                 return self._open_round(event)
             case TaskSent():
                 if event.round in self._rounds:
@@ -226,7 +226,7 @@ class Tables:
                 if event.version in self._rounds:
                     self._rounds[event.version].checkpoint = event
             case RunFinished():
-                self._count_bytes(event)
+                self._current.add_bytes(*self._traffic.add(event))
                 return self._finish(event)
             case _:
                 pass
@@ -240,16 +240,6 @@ class Tables:
     def _current(self) -> _Round:
         """The round to which counts are added: the last one that was opened."""
         return self._latest or self._before_first
-
-    def _count_bytes(self, event: RoundOpened | RunFinished) -> None:
-        """Add the bytes since the last totals. A restarted coordinator counts from 0."""
-        if event.resume != self._resume:
-            self._resume, self._bytes_sent, self._bytes_received = event.resume, 0, 0
-        sent = None if event.bytes_sent is None else event.bytes_sent - self._bytes_sent
-        received = None if event.bytes_received is None else event.bytes_received - self._bytes_received
-        self._current.add_bytes(sent, received)
-        self._bytes_sent += sent or 0
-        self._bytes_received += received or 0
 
     def _open_round(self, event: RoundOpened) -> list[TableRow]:
         if event.round in self._rounds:

@@ -8,9 +8,10 @@ from math import floor, log10
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
-from fedcore.protocol.events import VersionEvaluated
+from fedcore.protocol.events import RolledBack, VersionEvaluated
 from fedcore.protocol.reasons import Phase
 from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.report.run_state import RunState
 from fedcore.report.summary import describe_caveats, metric_source
 from fedcore.report.write_report import read_summary
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
@@ -116,7 +117,7 @@ def read_trial(trial: Trial, run_dir: Path) -> TrialResult:
         return TrialResult(trial, run_dir, {}, {})
     summary = read_summary(run_dir)
     main = summary.get("main_metric", "")
-    evaluations = {event.version: event.metrics for event in read_events(run_dir / EVENTS) if isinstance(event, VersionEvaluated)}
+    evaluations = RunState.of(read_events(run_dir / EVENTS, VersionEvaluated, RolledBack)).measured
     return TrialResult(
         trial, run_dir, summary, {number: metrics[main] for number, metrics in sorted(evaluations.items()) if main in metrics}
     )

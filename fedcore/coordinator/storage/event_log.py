@@ -14,13 +14,8 @@ from fedcore.process.log import log_event
 from fedcore.protocol.events import (
     CheckpointWritten,
     ClockJumped,
-    QuorumLost,
-    QuorumRegained,
     RoundClosed,
     RoundOpened,
-    RunContinued,
-    RunStarted,
-    SpecChanged,
     TaskSent,
     TaskSuperseded,
     UpdateCompared,
@@ -205,33 +200,6 @@ def _remove_incomplete_line(path: Path) -> None:
             at = start
         if at < content_end:
             file.truncate(at)
-
-
-_MIN_LOST_SECONDS = 0.001
-"""Lower bound for the time without a quorum, because 0 would mean that the quorum is met."""
-
-
-def running_times(past: Iterable[Event]) -> tuple[float, float]:
-    """Return the job's running time since it was started or continued, and how long it has currently been without a quorum, in seconds.
-
-    The time between two coordinators does not count.
-    """
-    active, lost_at, before = 0.0, None, None
-    for event in past:
-        if before is not None and event.resume == before.resume:
-            active += (event.time - before.time).total_seconds() - (event.seconds if isinstance(event, ClockJumped) else 0.0)
-        if isinstance(event, RunContinued):
-            active, lost_at = 0.0, None
-        elif isinstance(event, (QuorumLost, QuorumRegained)):
-            lost_at = active if isinstance(event, QuorumLost) else None
-        before = event
-    return max(active, 0.0), 0.0 if lost_at is None else max(active - lost_at, _MIN_LOST_SECONDS)
-
-
-def last_size(log: EventLog) -> dict[str, int]:
-    """Return the rounds, workers and required updates of the last event that has them; empty for a new run."""
-    sizes = [event.model_dump(include={"rounds", "workers", "required"}) for event in log.past(RunStarted, SpecChanged)]
-    return sizes[-1] if sizes else {}
 
 
 def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:

@@ -5,17 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.coordinator.errors import StartupError
-from fedcore.protocol.events import CheckpointWritten, FileDamaged, RolledBack, RunContinued, VersionEvaluated
-from fedcore.protocol.reasons import EARLY_STOPS
+from fedcore.protocol.events import FileDamaged, RolledBack
 from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
-    from fedcore.coordinator.storage.event_log import EventLog
     from fedcore.coordinator.storage.held_sums import HeldSums
-    from fedcore.protocol.events import Event
+    from fedcore.protocol.events import Event, VersionEvaluated
+    from fedcore.report.run_state import RunState
     from fedcore.secure_aggregation.rounds import HeldSum
 
 
@@ -32,8 +31,8 @@ class Recovery(NamedTuple):
     """The stored masked sum of the round after the checkpoint, if any."""
 
 
-def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
-    """Return the state after a restart, given the event log, the damaged checkpoints, and the newest intact one.
+def recover(past: RunState, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
+    """Return the state after a restart, given the state of the event log, the damaged checkpoints, and the newest intact one.
 
     Raises
     ------
@@ -41,17 +40,7 @@ def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | No
         All checkpoints of a run that has trained are missing.
     """
     version = None if resumed is None else resumed.version
-    logged, rollbacks, evaluations, stopped_early = None, 0, [], False
-    for event in log.past(CheckpointWritten, RunContinued, VersionEvaluated, RolledBack):
-        if isinstance(event, CheckpointWritten):
-            logged, stopped_early = event.version, False
-        elif isinstance(event, RunContinued):
-            stopped_early |= event.reason in EARLY_STOPS
-        elif isinstance(event, VersionEvaluated) and event.version == version:
-            evaluations.append(event)
-        elif isinstance(event, RolledBack):
-            logged, rollbacks, stopped_early = event.version, rollbacks + 1, False
-            evaluations = [one for one in evaluations if not _is_newer(one.version, event.version)]
+    logged, rollbacks = past.checkpointed, len(past.rollbacks)
     lost = [one.problem for one in damage if _is_newer(one.version, version)]
     if version is None and logged:
         raise StartupError(
@@ -65,12 +54,12 @@ def recover(log: EventLog, damage: Sequence[Damage], resumed: StoredVersion | No
             held = sums.read(version + 1, rollbacks)
         except ValueError as error:
             lost.append(str(error))
-        if held is not None and stopped_early:  # the workers were told that it had not counted, and have discarded their state
+        if held is not None and past.stopped_early:  # the workers were told that it had not counted, and have discarded their state
             held, lost = None, [f"the sum of round {version + 1} was discarded when the run stopped early"]
     events: list[Event] = [FileDamaged(version=one.version, problem=one.problem) for one in damage if not _is_newer(one.version, version)]
     if lost:
         events.append(RolledBack(version=version, problem="; ".join(lost)))
-    return Recovery(events, rollbacks + bool(lost), evaluations, held)
+    return Recovery(events, rollbacks + bool(lost), [one for one in past.evaluations if one.version == version], held)
 
 
 def _is_newer(version: int, other: int | None) -> bool:

@@ -12,6 +12,7 @@ from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage import event_log
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.report.run_directory import EVENTS, RunMismatchError, read_events, reopen_run
+from fedcore.report.run_state import RunState
 from fedcore.report.summary import describe_caveats, summarize
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
@@ -175,9 +176,9 @@ def test_a_clock_jump_is_not_running_time(tmp_path, monkeypatch, jump):
         clocks = {"wall": clocks["wall"] + timedelta(seconds=60 + skipped), "monotonic": clocks["monotonic"] + 60}
     log.close()
     past = list(read_events(tmp_path / EVENTS))
-    assert event_log.running_times(past)[0] == summarize(past, run_dir=tmp_path)["duration_s"] == 180
-    assert event_log.running_times(past[:3])[1] == 60
+    assert RunState.of(past).active_seconds == summarize(past, run_dir=tmp_path)["duration_s"] == 180
+    assert RunState.of(past[:3]).lost_seconds == 60
 
     reopen_run(tmp_path, continuations=1)
     past = list(read_events(tmp_path / EVENTS))
-    assert event_log.running_times(past) == (0, 0)
+    assert (RunState.of(past).active_seconds, RunState.of(past).lost_seconds) == (0, 0)

@@ -4,7 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fedcore.coordinator.storage.event_log import running_times
+from fedcore.report.run_directory import EVENTS
+from fedcore.report.run_state import RunState
+from fedcore.report.write_report import read_history, read_summary
 from support.events import make_event
 
 BEGAN = datetime(2026, 1, 31, 23, 59, tzinfo=UTC)
@@ -44,7 +46,7 @@ def log(*lines):
     ],
 )
 def test_only_the_time_of_running_coordinators_counts(lines, active):
-    assert running_times(log(*lines))[0] == pytest.approx(active)
+    assert RunState.of(log(*lines)).active_seconds == pytest.approx(active)
 
 
 @pytest.mark.parametrize(
@@ -65,4 +67,13 @@ def test_only_the_time_of_running_coordinators_counts(lines, active):
     ],
 )
 def test_loss_clock_stands_while_nobody_runs_the_job(lines, lost):
-    assert running_times(log(*lines))[1] == pytest.approx(lost)
+    assert RunState.of(log(*lines)).lost_seconds == pytest.approx(lost)
+
+
+def test_the_summary_and_the_report_both_forget_the_evaluations_that_a_rollback_has_undone(tmp_path):
+    events = [make_event("evaluated", version=version, metrics={"loss": 1.0 + version}, best_version=version) for version in range(3)]
+    events.append(make_event("rolled_back", version=1, problem="damaged"))
+    (tmp_path / EVENTS).write_bytes(b"".join(event.to_line() for event in events))
+    history = read_history(tmp_path)
+    assert history.curve("loss") == {0: 1.0, 1: 2.0}
+    assert history.best_round == read_summary(tmp_path)["best"]["round"] == 1
