@@ -16,6 +16,7 @@ from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.engine import messages as msg
+from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.report.run_directory import EVENTS, SUMMARY, read_events
 from fedcore.spec import Spec
@@ -89,3 +90,13 @@ def test_an_end_that_was_told_stays_the_end(in_service, tmp_path, monkeypatch, c
     in_service(test)
     assert [event.event for event in read_events(tmp_path / EVENTS)] == ["run_finished"]
     assert json.loads((tmp_path / SUMMARY).read_text())["reason"] == "QuorumLost"
+
+
+def test_progress_names_the_best_model(in_service):
+    async def test(service):
+        for version, accuracy in enumerate([0.5, 0.75, 0.625]):
+            service.engine.feature(ModelSelection).on_evaluated(make_event("evaluated", version=version, metrics={"accuracy": accuracy}))
+        return service.progress()
+
+    progress = in_service(test)
+    assert (progress.main_metric, progress.best_version, progress.best_value) == ("accuracy", 1, 0.75)
