@@ -20,7 +20,7 @@ _NOT_SENT = "the site has not revealed it (reveal.comparison in its policy), or 
 
 
 class BaselineComparison(Feature):
-    """Keeps the initial model, orders the baselines, and records what the workers reveal of them."""
+    """Retains the initial model, asks the workers to train the baselines from it, and records the scores that they reveal."""
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
@@ -43,7 +43,7 @@ class BaselineComparison(Feature):
                 state.record(BaselineMissing(model="alone", site=self._name(worker), reason="its worker cannot train alone"))
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
-        """Add the work to the ``finish`` order."""
+        """Add the `BaselineOrder` to the ``finish`` order."""
         start = self._start if order.round else order.base  # the initial model may already have reached the target
         if order.kind is not TaskKind.FINISH or start is None:
             return order
@@ -53,7 +53,7 @@ class BaselineComparison(Feature):
         return order.model_copy(update={"baseline": baseline})
 
     def on_finished(self, worker: Worker, report: UpdateReport) -> None:
-        """Record the scores. A worker can speak only for its own data, unless it simulates clients."""
+        """Record a worker's scores. It can report only on its own data, unless it simulates clients."""
         state, name = self.state, self._name(worker)
         if state.spec.simulation is None:
             own = {score.model: score for score in report.scores if score.model != "pooled"}
@@ -75,12 +75,12 @@ class BaselineComparison(Feature):
         return self.state.spec.workers.display_name(worker.index, worker.name)
 
     def save(self) -> dict[str, Any]:
-        """Save how to download the initial model."""
+        """Save the description of the initial model, which workers download to train the baselines."""
         if self.state.model is not None and self.state.version == 0:
             self._start = self.state.model.to_wire()
         return {"baseline_start": None if self._start is None else self._start.model_dump(mode="json")}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read it."""
+        """Restore the description of the initial model."""
         if saved.get("baseline_start"):
             self._start = Base.model_validate(saved["baseline_start"])

@@ -1,6 +1,6 @@
-"""The engine of a relay (docs/relays.md): its workers are devices, and it starts nothing by itself.
+"""The engine of a relay (docs/relays.md). Its workers are devices, and it acts only on orders from the job's coordinator.
 
-It rests in the stage BETWEEN. It carries out each order of the job's coordinator with its devices, and then has one report for all of them.
+It waits in the BETWEEN stage. When an order arrives, it carries the order out with its devices, and combines their answers into one report.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ class RelayEngine(Driver):
         return self.dispatcher.next_deadline()
 
     def serves(self, version: int) -> bool:
-        """Return whether this is the model of the order. The relay's mean would reveal the update of one of two devices to the other."""
+        """Return whether devices may download this version, which is true only for the base of the current order.
+
+        The relay's own mean is never served: with two devices, it would reveal each one's update to the other.
+        """
         return self._order.base is not None and version == self._order.base.version
 
     @property

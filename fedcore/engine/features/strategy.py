@@ -1,4 +1,4 @@
-"""The engine's side of ``spec.strategy``: it tells the strategy who has replied, and follows the notes that come with each global model."""
+"""The engine's side of ``spec.strategy``: report each round's replies to the strategy, and apply the `RoundNotes` that it returns."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ _LISTED = 10
 
 
 class StrategyRounds(Feature):
-    """Decides whom a round needs, fails the job if they decline, and ends it when the strategy is done."""
+    """Selects the workers that a request needs, fails the job if too many decline, and ends it when the strategy is done."""
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
         state.needs_initial_weights = False  # the strategy can create them
         self._notes = RoundNotes()
         self._clients = self._left_out = 0
-        """Simulated clients that have contributed to the open round, and that were rejected."""
+        """Numbers of simulated clients that have contributed to the open round, and that were left out of it."""
         self._samples: dict[str, dict[str, int]] = {}
-        """By method and index: the samples behind each reply, in the first round that needed all of them."""
+        """The sample count of each reply, by method and worker index, from the first round that needed all replies."""
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the notes and the samples."""
+        """Restore the sample counts, and apply the notes of the checkpoint."""
         self._samples = saved.get("strategy_samples", {})
         self.on_written(saved)
 
     def on_written(self, saved: Mapping[str, Any]) -> None:
-        """Follow the notes of a new global model."""
+        """Apply the strategy's notes on a new version: which workers the next round needs, whether to evaluate, and whether to stop."""
         state, notes = self.state, RoundNotes(**saved[NOTES])
         self._notes, trainers = notes, state.spec.workers.trainers
         state.needed = range(trainers) if notes.needs_all else notes.clients
@@ -65,7 +65,7 @@ class StrategyRounds(Feature):
         return weight
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Fail if too many have declined. The others answer first, so that one message names them all."""
+        """Fail the job if too many workers have declined. Wait for the other answers first, so that one message names them all."""
         state, answers = self.state, current.participants
         refused = {
             index: one.reason for index, one in answers.items() if one.answered is Answered.DECLINED and one.reason.startswith(DECLINED)
@@ -85,7 +85,7 @@ class StrategyRounds(Feature):
         return EndRequest(EndReason.STRATEGY_FAILED, f"{self._notes.method}() in round {current.number} needs {needs}: {listed}{more}")
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Fail rather than let a sum over all clients cover other records than an earlier one."""
+        """Fail the job if a request to all clients missed some, or if a client's sample count differs from its earlier reply."""
         method = self._notes.method
         if not self._notes.needs_all:
             return None
@@ -114,11 +114,11 @@ class StrategyRounds(Feature):
         return f"{self._notes.method}() needs {first_names(list(dict.fromkeys(map(self._name, missing))), _LISTED)}" if missing else ""
 
     def pin(self, changed: Spec) -> Spec:
-        """Keep the number of workers, which the strategy knows."""
+        """Keep the number of workers, because the strategy has been told it."""
         return changed.model_copy(update={"workers": changed.workers.model_copy(update={"replicas": self.state.spec.workers.replicas})})
 
     def save(self) -> dict[str, Any]:
-        """Return the order for the strategy's next step, and the samples."""
+        """Return the `StepOrder` for the strategy's next step, and the sample counts."""
         spec, current, replies = self.state.spec, self.state.round, {}
         if current is not None:
             training, own = current.training.training_fields(), [] if spec.simulation else sorted(current.counted)
