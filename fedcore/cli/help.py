@@ -22,11 +22,13 @@ def _set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
 
 
 class CliCommand(TyperCommand):
-    """A command whose help shows no Python types for its options."""
+    """A command whose help is wrapped to the terminal, and shows no Python types for its options."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""
         _set_placeholders(self, ctx)
+        # typer keeps the line breaks of a docstring in all paragraphs but the first.
+        self.help = "\n\n".join(" ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n"))
         super().format_help(ctx, formatter)
 
 

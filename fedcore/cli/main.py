@@ -290,8 +290,8 @@ def sweep(
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
 
 
-_Latest = Annotated[str, typer.Argument(metavar="[RUN]", help="Run directory. Default: the newest one in runs/.")]
-_Stored = Annotated[str, typer.Argument(metavar="[RUN]", help="Run directory or s3:// location. Default: the newest directory in runs/.")]
+_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory. Default: the newest one in runs/.")]
+_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory or s3:// location. Default: the newest directory in runs/.")]
 
 
 @contextmanager
@@ -503,7 +503,7 @@ def init(
 
 @_command(epilog="Example: [bold]fedcore crd | kubectl apply -f -[/bold]")
 def crd(
-    kind: Annotated[str, typer.Argument(metavar="[KIND]", help="federatedjobs or federatedsites. Default: both.")] = "",
+    kind: Annotated[str, typer.Argument(metavar="KIND", help="federatedjobs or federatedsites. Default: both.")] = "",
     *,
     reference: Annotated[bool, typer.Option(help="Print the field reference as Markdown instead.")] = False,
 ) -> None:

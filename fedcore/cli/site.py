@@ -147,7 +147,7 @@ def join(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site admit *.reply[/bold]")
 def admit(
     *,
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="Replies of the sites.")],
+    replies: Annotated[list[Path], typer.Argument(metavar="REPLY", help="Replies of the sites.")],
     hub_dir: _HubDir = _HUB,
     replace: _Replace = False,
 ) -> None:
@@ -166,7 +166,7 @@ def admit(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site serve *.reply[/bold]")
 def serve(
     *,
-    replies: Annotated[list[Path] | None, typer.Argument(metavar="[REPLY...]", help="Replies that have not been admitted yet.")] = None,
+    replies: Annotated[list[Path] | None, typer.Argument(metavar="REPLY", help="Replies that have not been admitted yet.")] = None,
     hub_dir: _HubDir = _HUB,
     replace: _Replace = False,
     run_dir: Annotated[
@@ -503,7 +503,7 @@ def report(state_dir: _StateDir = _STATE) -> None:
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site release[/bold]")
 def release(
     *,
-    prefix: Annotated[str, typer.Argument(metavar="[ID]", help="ID of the release, or its start. Needed if several are waiting.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="ID", help="ID of the release, or its start. Needed if several are waiting.")] = "",
     state_dir: _StateDir = _STATE,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Approve it even if it differs from an earlier one by only a few people.")] = False,

@@ -41,3 +41,7 @@ def test_options_show_no_python_types(app):
 )
 def test_every_command_is_in_a_section(app, words, titles):
     assert re.findall(r"^\W+ (\w[\w ]*) ─", show_help(app, *words), re.MULTILINE) == ["Options", *titles]
+
+
+def test_paragraphs_are_wrapped_to_the_terminal_only():
+    assert "Everything that the run produces goes to its run directory." in show_help(fedcore, "run")
