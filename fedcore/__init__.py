@@ -6,8 +6,10 @@ without notice.
 =========================== ======================================================================
 `fedcore.tasks`             write a task: a worker's data, and how it trains and evaluates a model
 `fedcore.tasks.mnist`       the demo tasks and their data
+`fedcore.tasks.statistics`  the task that describes a site's table
 `fedcore.strategy`          write a strategy: the server's side of an algorithm
 `fedcore.metrics`           metrics that equal those of the pooled data
+`fedcore.models.statistics` the strategy that pools the statistics of the sites' tables
 `fedcore.models.regression` regression and survival analysis from a formula
 `fedcore.models.boosting`   gradient-boosted trees
 =========================== ======================================================================

@@ -395,7 +395,7 @@ def report(run: _Stored = "latest") -> None:
 )
 def stats(
     *,
-    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Table files, or the run directory of a statistics job.")],
+    paths: Annotated[list[str], typer.Argument(metavar="PATH", help="Table files, or the run directory of a statistics job.")],
     schema: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write a schema file, which tasks use to encode tables.")] = None,
     outcome: Annotated[
         list[str] | None, typer.Option(metavar="COLUMN", help="Column to predict, which the schema does not encode.")
@@ -443,7 +443,7 @@ def privacy(
 )
 def compare(
     *,
-    runs: Annotated[list[str], typer.Argument(metavar="RUN RUN...", help="Run directories, or latest for the newest one in runs/.")],
+    runs: Annotated[list[str], typer.Argument(metavar="RUN", help="Two or more run directories; latest is the newest one in runs/.")],
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
     html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")] = None,
 ) -> None:
@@ -462,7 +462,7 @@ def compare(
 )
 def validate(
     *,
-    jobs: Annotated[list[Path], typer.Argument(metavar="JOB.yaml...", help="Job files, or folders of projects or Flower apps.")],
+    jobs: Annotated[list[Path], typer.Argument(metavar="JOB.yaml", help="Job files, or folders of projects or Flower apps.")],
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,

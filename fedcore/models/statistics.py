@@ -11,9 +11,24 @@ from fedcore.tasks.statistics.sums import zero_sums
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
+__all__ = ["PooledStatistics"]
+
 
 class PooledStatistics(Strategy):
-    """Adds up the summaries of all sites. The state is the totals, from which the sites choose the histogram bins of the next round."""
+    """Adds up the summaries of all sites.
+
+    Its state is the totals, from which the sites choose the histogram bins of the next round.
+
+    Parameters
+    ----------
+    context : StrategyContext
+        Its task parameter ``columns`` names the columns to describe.
+
+    Raises
+    ------
+    InvalidParameterError
+        That parameter is invalid.
+    """
 
     def __init__(self, context: StrategyContext) -> None:
         super().__init__(context)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.statistics.summary import Summary
     from fedcore.tasks.task import Context, Weights, Work
 
-__all__ = ["Statistics", "task"]
+__all__ = ["task"]
 
 
 class Statistics:
@@ -55,6 +55,16 @@ class Statistics:
 @checked_by(lambda context: read_question(context.parameters))
 def task(context: Context) -> Statistics:
     """Create the task for the table in `Context.data_dir`. If the release needs approval, wait for it.
+
+    Parameters
+    ----------
+    context : Context
+        The site's table, its policy for statistics, and the job's parameter ``columns``.
+
+    Returns
+    -------
+    Statistics
+        It answers the requests of `fedcore.models.statistics.PooledStatistics`.
 
     Raises
     ------
