@@ -15,7 +15,6 @@ from lifelines.statistics import multivariate_logrank_test
 from sklearn.linear_model import LogisticRegression, Ridge
 
 from fedcore.models.regression import strategy
-from fedcore.models.regression.categories import pack_categories, unpack_categories
 from fedcore.models.regression.settings import read_settings
 from fedcore.models.regression.site import RegressionTask
 from fedcore.strategy import StrategyError, run_in_process
@@ -157,11 +156,18 @@ def test_a_cox_job_can_draw_curves_whose_labels_are_escaped(rows):
     assert (list(read(single, "groups").index), "log_rank_test.csv" in single.files) == (["all"], False)
 
 
-def test_categories_that_share_a_bucket_are_found_in_later_rounds(rows):
+def test_many_categories_are_all_found(rows):
     rows["code"] = [f"é{number % 70}" for number in range(len(rows))]
-    assert not unpack_categories(pack_categories({(0, code): 1 for code in rows.code}, 0), 0)[1]
     run = fit(rows, "kaplan-meier", "Surv(days, died) ~ code", minCategoryCount="1", **CURVES)
     assert read(run, "groups").rows.to_dict() == {f"code[{code}]": count for code, count in rows.code.value_counts().items()}
+
+
+def test_more_categories_than_the_table_holds_are_an_error(rows, monkeypatch):
+    for module in ("analysis", "site"):
+        monkeypatch.setattr(f"fedcore.models.regression.{module}.CATEGORY_TABLE", (4, 8, 8))
+    rows["code"] = [f"é{number % 70}" for number in range(len(rows))]
+    with pytest.raises(StrategyError, match="too many categories in code;"):
+        fit(rows, "kaplan-meier", "Surv(days, died) ~ code", minCategoryCount="1", **CURVES)
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from fedcore.models.boosting import bins
-from fedcore.models.boosting.categories import decode_categories, table_shape
 from fedcore.models.boosting.export import are_integers, to_xgboost
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.splits import SplitFinder
 from fedcore.models.boosting.task import summary_reply
 from fedcore.models.boosting.trees import join_nodes, new_nodes
+from fedcore.models.categories import SALTS, decode_categories, table_shape
 from fedcore.strategy import Done, Replies, Request, Strategy, StrategyContext, StrategyError
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
@@ -27,8 +27,7 @@ if TYPE_CHECKING:
 _State: TypeAlias = dict[str, Any]
 """``method`` names the next request. The other entries are added as they become known."""
 
-_SALTS = 4
-SETUP_ROUNDS = 1 + _SALTS + len(bins.STEPS)
+SETUP_ROUNDS = 1 + SALTS + len(bins.STEPS)
 """Maximum number of rounds before the first tree."""
 _MIN_GAIN = 1e-6
 
@@ -123,7 +122,7 @@ class Boosting(Strategy):
 
     def _read_categories(self, state: _State, table: NDArray[np.int64]) -> _State:
         options, found = self._options, decode_categories(table, state["table"]["salt"])
-        if found is None and state["table"]["salt"] + 1 < _SALTS:
+        if found is None and state["table"]["salt"] + 1 < SALTS:
             state["table"]["salt"] += 1
             return state
         if found is not None:

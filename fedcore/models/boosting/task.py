@@ -12,9 +12,9 @@ from xxhash import xxh3_64_intdigest
 
 from fedcore import metrics
 from fedcore.models.boosting import bins
-from fedcore.models.boosting.categories import MAX_WORDS, count_words, encode_categories, table_shape
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations, read_description
+from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
 from fedcore.tasks.methods import client_method

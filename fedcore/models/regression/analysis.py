@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from fedcore.models.regression.categories import pack_categories, sort_categories, unpack_categories
-from fedcore.models.regression.formula import MAX_PARAMETERS
+from fedcore.models.categories import SALTS, decode_categories
+from fedcore.models.regression.formula import CATEGORY_TABLE, MAX_PARAMETERS
 from fedcore.models.regression.settings import read_settings
 from fedcore.strategy import Request, Strategy, StrategyError
 from fedcore.tasks.errors import InvalidParameterError
@@ -52,13 +52,13 @@ class PooledAnalysis(Strategy):
     def start(self, weights: Weights) -> Any:
         """Return the first state. ``weights`` is ignored, whatever its shapes and dtypes."""
         del weights
-        return {"known": [], "salt": 0, "levels": None, "totals": None}
+        return {"salt": 0, "levels": None, "totals": None}
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Ask all sites for sums."""
         if state["levels"] is None:
-            method, weights, config = "categories", dict[str, Any](), {"part": self.part, "known": state["known"], "salt": state["salt"]}
-            reply = {"buckets": pack_categories({}, 0), "is_category": np.zeros(len(self.formula.predictors) + 1, np.int64)}
+            method, weights, config = "categories", dict[str, Any](), {"part": self.part, "salt": state["salt"]}
+            reply = {"table": np.zeros(CATEGORY_TABLE, np.int64), "is_category": np.zeros(len(self.formula.predictors) + 1, np.int64)}
         else:
             (method, weights, reply), config = self.ask(state), {"levels": state["levels"]}
         return Request(method, weights, config=config, reply={"totals": np.zeros(4, np.int64), **reply}, reduce="sum")
@@ -87,18 +87,21 @@ class PooledAnalysis(Strategy):
                     f"{variable.name} is text at {sites} of {replies.count} sites and a number at the others; "
                     f"declare the missing-value codes of those tables, or write C({variable.name})"
                 )
-        found, is_complete = unpack_categories(replies["buckets"], state["salt"])
-        state["known"] += map(list, found)
-        state["salt"] += 1
-        if is_complete:
+        found = decode_categories(replies["table"], state["salt"])
+        if found is not None:
             state["levels"] = [
-                self._order(variable, [category for owner, category in state["known"] if owner == index])
+                self._order(variable, [category for owner, category in found if owner == index])
                 for index, variable in enumerate(predictors)
             ]
+        elif state["salt"] + 1 < SALTS:
+            state["salt"] += 1
+        else:
+            names = ", ".join(variable.name for variable, sites in zip(predictors, replies["is_category"], strict=False) if sites)
+            raise StrategyError(f"the sites together have too many categories in {names}; each may have at most {MAX_PARAMETERS}")
         return state
 
     def _order(self, variable: FormulaVariable, categories: list[str]) -> list[str] | None:
-        ordered = sort_categories(categories)
+        ordered = _sort_categories(categories)
         if len(ordered) > MAX_PARAMETERS:
             raise StrategyError(f"{variable.name} has {len(ordered)} categories, and at most {MAX_PARAMETERS} are possible")
         if variable.reference not in (None, *ordered):
@@ -106,6 +109,14 @@ class PooledAnalysis(Strategy):
         if len(ordered) == 1 and self.part == "fit":
             raise StrategyError(f"{variable.name} is {ordered[0]!r} in all complete rows; remove it from the formula")
         return sorted(ordered, key=lambda category: category != variable.reference) or None
+
+
+def _sort_categories(categories: list[str]) -> list[str]:
+    """Sort by value if all are numbers, and otherwise as text."""
+    try:
+        return sorted(sorted(categories), key=float)
+    except ValueError:
+        return sorted(categories)
 
 
 def as_csv(head: Sequence[str], rows: Iterable[Iterable[Any]]) -> str:

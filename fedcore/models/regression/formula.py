@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 import numpy as np
 
+from fedcore.models.categories import table_shape
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -26,6 +28,9 @@ Levels: TypeAlias = list[list[str] | None]
 """For each predictor its categories, starting with the reference; None for a number."""
 
 INTERCEPT = "Intercept"
+MAX_CATEGORY_BYTES = 120
+CATEGORY_TABLE = table_shape(256, MAX_CATEGORY_BYTES // 4)
+"""Shape of the table in which the sites add up their categories. It has room for about 550, of all predictors together."""
 MAX_PARAMETERS = 150
 """Up to this number, the derivatives fit the default of ``transport.exactBytes``, so secure aggregation adds them exactly."""
 

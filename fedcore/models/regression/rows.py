@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.models.regression.categories import MAX_CATEGORY_BYTES
-from fedcore.models.regression.formula import MAX_PARAMETERS
+from fedcore.models.regression.formula import MAX_CATEGORY_BYTES, MAX_PARAMETERS
 from fedcore.tasks.errors import DeclinedError
 
 if TYPE_CHECKING:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.models.regression.categories import pack_categories
+from fedcore.models.categories import encode_categories
+from fedcore.models.regression.formula import CATEGORY_TABLE
 from fedcore.models.regression.likelihoods import cox_derivatives, glm_derivatives
 from fedcore.models.regression.rows import CompleteRows
 from fedcore.models.regression.settings import read_settings
@@ -48,16 +49,16 @@ class RegressionTask:
 
     @client_method
     def categories(self, weights: Weights, work: Work) -> Weights:
-        """Return the categories not yet known, as `pack_categories` does, and ``is_category``, int64 of shape (predictors + 1,)."""
+        """Return ``table``, as `encode_categories` does, and ``is_category``, int64 of shape (predictors + 1,)."""
         del weights
-        rows, known, salt = self._complete(work.config.get("part")), work.config.get("known"), work.config.get("salt")
-        if not (isinstance(known, list) and isinstance(salt, int)):
+        rows, salt = self._complete(work.config.get("part")), work.config.get("salt")
+        if not isinstance(salt, int):
             raise DeclinedError("the request is malformed")
         counts = Counter(
             (index, category) for index, values in enumerate(rows.predictors) if rows.levels[index] for category in values.tolist()
         )
-        buckets = pack_categories({key: count for key, count in counts.items() if list(key) not in known}, salt)
-        return _reply(rows, buckets=buckets, is_category=np.array([own is not None for own in (*rows.levels, None)], np.int64))
+        table = encode_categories(counts, CATEGORY_TABLE, salt)
+        return _reply(rows, table=table, is_category=np.array([own is not None for own in (*rows.levels, None)], np.int64))
 
     @client_method
     def column_sums(self, weights: Weights, work: Work) -> Weights:

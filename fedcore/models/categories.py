@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 MAX_WORDS = 64
 """Maximum length of a category in UTF-8, in words of four bytes."""
+SALTS = 4
+"""Number of salts to try before concluding that a table is too full."""
 _COPIES, _HEADER = 4, 4
 """A cell begins with count, checksum, column and length."""
 
