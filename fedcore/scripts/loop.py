@@ -18,7 +18,7 @@ from xxhash import xxh3_128
 
 from fedcore.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
 from fedcore.scripts.pace import ROUNDING, EpochLimiter
-from fedcore.scripts.state import ClientState, is_loader, is_torch, wrap_model
+from fedcore.scripts.state import ClientState, is_loader, is_torch, loader_samples, wrap_model
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.progress import on_progress
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
@@ -113,7 +113,7 @@ def epochs(
         loader = None
     if samples is None and loader is not None:
         shared = is_torch(loader.sampler, "DistributedSampler", "torch.utils.data")
-        samples = len(loader.dataset if shared or loader.batch_size is None else loader.sampler)
+        samples = len(loader.dataset) if shared else loader_samples(loader)
     pace = EpochLimiter(loader, schedulers)
     loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, partial_epochs=loader is not None)
     for passes in loop:

@@ -29,6 +29,13 @@ def is_loader(value: object) -> bool:
     return is_torch(value, "DataLoader", "torch.utils.data")
 
 
+def loader_samples(loader: Any, batches: int | None = None) -> int:
+    """Return the number of samples in a ``DataLoader``, or in its first ``batches`` batches."""
+    size = getattr(loader, "batch_size", None)
+    samples = len(loader.sampler if size and hasattr(loader.sampler, "__len__") else getattr(loader, "dataset", loader))
+    return min(samples, batches * size) if size and batches is not None else samples
+
+
 class ScriptModel:
     """A model that is a dict of numpy arrays, or an object whose ``state_dict`` is one."""
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore.cli.fedjob.pods import COORDINATOR
 from fedcore.cli.fedjob.snapshot import OPERATOR
 from fedcore.protocol.progress import Missing
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import EARLY_STOPS, EndReason
 from fedcore.spec.status import REFUSED
 from fedcore.text import count, first_names
 from fedcore.views.explanations import (
@@ -237,11 +237,8 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
             yield (f"Its model is {kept}; copy it with `kubectl fedjob report {snapshot.name} -n {snapshot.namespace} --model`",)
         yield from _delivery(snapshot, now)
         resume = f"`kubectl fedjob resume {snapshot.name} -n {snapshot.namespace}"
-        further = {
-            EndReason.COMPLETED: f"increase its rounds: {resume} --rounds N`",
-            EndReason.TARGET_REACHED: f"change evaluation.target, and run {resume}`",
-            EndReason.NO_IMPROVEMENT: f"change evaluation.patience, and run {resume}`",
-        }
+        further = {reason: f"change evaluation.{fields[0]}, and run {resume}`" for reason, fields in EARLY_STOPS.items()}
+        further[EndReason.COMPLETED] = f"increase its rounds: {resume} --rounds N`"
         if kept and not snapshot.private:
             yield from ((f"To train further, {how}",) for reason, how in further.items() if reason == end.reason)
     else:

@@ -16,7 +16,8 @@ import keras
 import numpy as np
 from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 
-from fedcore.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, job_epochs, loader_samples, own_folder, refuse
+from fedcore.scripts.state import loader_samples
+from fedcore.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, job_epochs, own_folder, refuse
 from fedcore.tasks import Evaluated
 
 if TYPE_CHECKING:

@@ -13,7 +13,8 @@ from unittest.mock import patch
 
 import torch
 
-from fedcore.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, loader_samples, own_folder, refuse, require
+from fedcore.scripts.state import loader_samples
+from fedcore.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, own_folder, refuse, require
 from fedcore.tasks import Evaluated
 
 _OWN_MODEL = "it would replace the global model with a local one; remove it"

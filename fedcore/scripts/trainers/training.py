@@ -47,13 +47,6 @@ def own_folder(folder: str) -> str:
     return folder if job is None or (job.index, job.replicas) == (0, 1) else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
 
 
-def loader_samples(loader: Any, batches: int | None = None) -> int:
-    """Return the number of samples in a ``DataLoader``, or in its first ``batches`` batches."""
-    size = getattr(loader, "batch_size", None)
-    samples = len(loader.sampler if size and hasattr(loader.sampler, "__len__") else getattr(loader, "dataset", loader))
-    return min(samples, batches * size) if size and batches is not None else samples
-
-
 class Training:
     """The epochs of a job, counted in steps of the optimizer. Iterating yields the number of each epoch, partial ones included.
 
