@@ -485,8 +485,6 @@ spec:
                 default:
                   policy: aimd
                   epochs: 1.0
-                  increment: 0.25
-                  quantile: 0.5
                 properties:
                   policy:
                     description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after a timely one. ``deadline``: based on measured speed.'
@@ -511,18 +509,6 @@ spec:
                     type: number
                     minimum: 0.01
                     maximum: 1000
-                  increment:
-                    description: Epochs that ``aimd`` adds after a timely update.
-                    type: number
-                    minimum: 0.01
-                    maximum: 10
-                    default: 0.25
-                  quantile:
-                    description: Quantile of the workers' arrival times that ``deadline`` aims at. 0.5 is the median.
-                    type: number
-                    minimum: 0.05
-                    maximum: 1
-                    default: 0.5
                 x-kubernetes-validations:
                 - message: epochs must be between minEpochs and maxEpochs
                   rule: '(has(self.minEpochs) ? self.minEpochs : 0.1) <= self.epochs && (!has(self.maxEpochs) || self.epochs <= self.maxEpochs)'
@@ -773,8 +759,6 @@ spec:
                 type: object
                 default:
                   restartBackoffSeconds: 10
-                  nonRetryableExitCodes:
-                  - 2
                 properties:
                   restartBackoffSeconds:
                     description: Delay before the first restart. It doubles with each further failure, up to 300 s.
@@ -782,17 +766,6 @@ spec:
                     minimum: 1
                     maximum: 3600
                     default: 10
-                  nonRetryableExitCodes:
-                    description: Exit codes that fail the job immediately. 2 means an invalid job, for example a task that cannot be imported.
-                    type: array
-                    maxItems: 32
-                    default:
-                    - 2
-                    items:
-                      type: integer
-                      minimum: 1
-                      maximum: 255
-                    x-kubernetes-list-type: set
               seed:
                 description: Seed of all random choices in the job.
                 type: integer
@@ -962,11 +935,6 @@ spec:
                   rule: self.unit != 'client' || size(self.metrics) == 0
                 - message: revealMetrics needs the unit client; use metrics
                   rule: self.unit == 'client' || !self.revealMetrics
-              managedBy:
-                description: Name of another controller that manages this job. FedCore's operator ignores the job if this is set.
-                type: string
-                minLength: 1
-                maxLength: 63
             required: [task, rounds, workers]
             x-kubernetes-validations:
             - message: quorum.minWorkers must not be greater than workers.replicas, without the evaluators
@@ -981,8 +949,6 @@ spec:
               rule: '!has(self.strategy) || self.aggregation.algorithm == ''fedavg'' && !has(self.aggregation.serverOptimizer)'
             - message: differential privacy covers only the method train; remove the others from strategy.methods
               rule: '!has(self.strategy) || !has(self.privacy) || self.strategy.methods == [''train'']'
-            - message: managedBy is immutable
-              rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
             - message: workers.replicas must not be greater than the number of simulated clients in a round
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'

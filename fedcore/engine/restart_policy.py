@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+NON_RETRYABLE_EXIT_CODE = 2
+"""Exit code after which a restart would not help: the job or an option is invalid, or the worker was refused."""
 MAX_BACKOFF_SECONDS = 300.0
 STABLE_SECONDS = 600.0
 """An attempt that runs for this long counts as stable, and resets the backoff."""

@@ -25,6 +25,9 @@ SMOOTHING = 0.5
 MIN_DONE = 0.01
 """Minimum completed fraction of a task from which the pace is estimated. Less would be too inaccurate."""
 
+_INCREMENT_EPOCHS = 0.25
+"""Epochs that ``aimd`` adds after a timely update."""
+
 
 @dataclass(frozen=True, slots=True)
 class Pace:
@@ -55,8 +58,8 @@ def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
     known = [(p.epoch_seconds, p.transfer_seconds or 0.0) for p in paces if p.epoch_seconds is not None]
     if not known:
         return Cohort(None)
-    arrivals = sorted(transfer + seconds * workload.epochs for seconds, transfer in known)
-    return Cohort(_quantile(arrivals, workload.quantile), median(s for s, _ in known), median(t for _, t in known))
+    arrivals = (transfer + seconds * workload.epochs for seconds, transfer in known)
+    return Cohort(median(arrivals), median(s for s, _ in known), median(t for _, t in known))
 
 
 def assign(workload: Workload, pace: Pace, others: Cohort) -> float:
@@ -87,7 +90,7 @@ _POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {"fixed": _fix
 
 def after_timely_round(workload: Workload, pace: Pace, given: float) -> Pace:
     """Return the pace after an accepted update for a task with ``given`` epochs."""
-    return replace(pace, epochs=min(given + workload.increment, workload.ceiling))
+    return replace(pace, epochs=min(given + _INCREMENT_EPOCHS, workload.ceiling))
 
 
 def after_late_round(workload: Workload, pace: Pace, given: float, *, elapsed: float | None, done: float) -> Pace:
@@ -125,11 +128,3 @@ def _with_averages(pace: Pace, **seconds: float) -> Pace:
 
 def _smooth(average: float | None, value: float) -> float:
     return value if average is None else average + SMOOTHING * (value - average)
-
-
-def _quantile(ordered: Sequence[float], share: float) -> float:
-    """Quantile by linear interpolation between closest ranks."""
-    position = (len(ordered) - 1) * share
-    low = int(position)
-    high = min(low + 1, len(ordered) - 1)
-    return ordered[low] + (ordered[high] - ordered[low]) * (position - low)

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, assert_never
 
-from fedcore.engine.restart_policy import RestartPolicy
+from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, RestartPolicy
 from fedcore.local.credentials import RunCredentials
 from fedcore.local.event_tail import EventTail
 from fedcore.local.ports import LOOPBACK
@@ -162,7 +162,7 @@ class _Runner:
             replicas=spec.workers.replicas,
             workers=RestartPolicy(spec.workers.max_restarts_per_worker, backoff),
             coordinator=RestartPolicy(spec.coordinator.max_restarts, backoff),
-            non_retryable=frozenset(spec.failure_policy.non_retryable_exit_codes),
+            non_retryable=frozenset({NON_RETRYABLE_EXIT_CODE}),
             attempts=plan.directory.attempts,
         )
         self._faults = Faults(plan.kills, Random(), range(plan.job.spec.workers.trainers, plan.job.spec.workers.replicas))

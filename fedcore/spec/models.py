@@ -16,7 +16,7 @@ from collections import Counter
 from itertools import combinations
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_serializer, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 from pydantic.alias_generators import to_camel
 from pydantic_core import PydanticCustomError
 
@@ -544,10 +544,6 @@ class Workload(Model):
     because much smaller updates would not hide a large one."""
     max_epochs: float | None = Field(None, ge=0.01, le=1000)
     """Maximum number of epochs that a policy assigns. If unset, ``epochs``."""
-    increment: float = Field(0.25, ge=0.01, le=10)
-    """Epochs that ``aimd`` adds after a timely update."""
-    quantile: float = Field(0.5, ge=0.05, le=1)
-    """Quantile of the workers' arrival times that ``deadline`` aims at. 0.5 is the median."""
 
     @property
     def ceiling(self) -> float:
@@ -794,12 +790,6 @@ class FailurePolicy(Model):
 
     restart_backoff_seconds: int = Field(10, ge=1, le=3600)
     """Delay before the first restart. It doubles with each further failure, up to 300 s."""
-    non_retryable_exit_codes: frozenset[Annotated[int, Field(ge=1, le=255)]] = Field(frozenset({2}), max_length=32, strict=False)
-    """Exit codes that fail the job immediately. 2 means an invalid job, for example a task that cannot be imported."""
-
-    @field_serializer("non_retryable_exit_codes")
-    def _in_order(self, codes: frozenset[int]) -> list[int]:
-        return sorted(codes)
 
 
 class MetricsSpec(Model):
@@ -970,7 +960,6 @@ class Spec(Model):
                 "!has(self.strategy) || self.aggregation.algorithm == 'fedavg' && !has(self.aggregation.serverOptimizer)", _OWN_AGGREGATION
             ),
             rule("!has(self.strategy) || !has(self.privacy) || self.strategy.methods == ['train']", _PRIVATE_METHODS),
-            rule(_unchanged("managedBy"), "managedBy is immutable"),
             rule(
                 f"!has(self.simulation) || {_TRAINERS} <= self.simulation.clients"
                 f" && (!has(self.simulation.clientsPerRound) || {_TRAINERS} <= self.simulation.clientsPerRound)",
@@ -1028,8 +1017,6 @@ class Spec(Model):
     """Encryption between workers and coordinator, and secure aggregation."""
     privacy: Privacy | None = None
     """Differential privacy. If unset, no noise is added."""
-    managed_by: str | None = Field(None, min_length=1, max_length=63)
-    """Name of another controller that manages this job. FedCore's operator ignores the job if this is set."""
 
     @property
     def encoding(self) -> FixedPointEncoding | None:

@@ -46,8 +46,7 @@ def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys)
     assert err.splitlines() == [
         "job.yaml:7: spec.task.entrypoint: cannot import \"my_other.task\": No module named 'my_other'"
         f" (searched {folder} and the Python path)",
-        'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"?'
-        " allowed: policy, epochs, minEpochs, maxEpochs, increment, quantile",
+        'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"? allowed: policy, epochs, minEpochs, maxEpochs',
         "job.yaml:11: spec.quorum.percent: 150 is out of range; allowed: a whole number from 1 to 100",
         "error: 3 problems in job.yaml",
     ]

@@ -218,8 +218,6 @@ def test_what_may_change_while_the_job_runs(fresh):
     patch = json.dumps({"status": {"conditions": [refused]}})
     fresh.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", patch)
     fresh.done("replace", "-f", "-", given=job({**allowed, "workers.data": [two]}))
-    allowed["workers.data"] = [two]
-    assert "managedBy is immutable" in fresh.refused("replace", "-f", "-", given=job({**allowed, "managedBy": "kueue"}))
 
 
 def test_scale_keeps_the_quorum_in_reach(fresh):

@@ -37,7 +37,6 @@ def test_fixed_gives_everybody_the_same(pace):
         pytest.param(True, 0.15, {}, 0.1, id="late stops at the least work"),
         pytest.param(True, 2.0, {"minEpochs": 1.5}, 1.5, id="late stops at minEpochs"),
         pytest.param(False, 1.0, {}, 1.25, id="in time adds a quarter"),
-        pytest.param(False, 1.0, {"increment": 0.5}, 1.5, id="in time adds the increment"),
         pytest.param(False, 1.9, {}, 2.0, id="in time stops at epochs"),
         pytest.param(False, 1.9, {"maxEpochs": 3}, 2.15, id="in time goes beyond epochs where maxEpochs allows it"),
         pytest.param(False, 2.9, {"maxEpochs": 3}, 3.0, id="in time stops at maxEpochs"),
@@ -57,21 +56,6 @@ def test_aimd_begins_with_the_declared_epochs():
 
 
 # -- deadline ---------------------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("quantile", "target"),
-    [
-        pytest.param(0.5, 10.0, id="the median of the arrivals"),
-        pytest.param(1.0, 40.0, id="the slowest"),
-        pytest.param(0.25, 5.0, id="a quarter"),
-        pytest.param(0.75, 20.0, id="three quarters"),
-        pytest.param(0.625, 15.0, id="between two ranks"),
-    ],
-)
-def test_cohort_aims_at_the_quantile_of_arrivals(quantile, target):
-    paces = [measured_pace(seconds) for seconds in (20.0, 1.25, 10.0, 2.5, 5.0)]  # with 2 epochs: 40, 2.5, 20, 5, 10
-    assert wl.cohort(policy("deadline", epochs=2, quantile=quantile), paces).target_seconds == pytest.approx(target)
 
 
 def test_cohort_counts_transfers_into_the_arrival():
@@ -221,3 +205,8 @@ def test_a_share_of_next_to_nothing_harms_nobody(bottle, done):
     job.submit(0, 1, seconds=4.0)
     job.submit(1, 1, seconds=4.0)
     assert job.versions[1]["paces"]["2"]["epoch_seconds"] == 8.0
+
+
+def test_cohort_aims_at_the_median_of_arrivals():
+    paces = [measured_pace(seconds) for seconds in (20.0, 1.25, 10.0, 2.5, 5.0)]  # with 2 epochs: 40, 2.5, 20, 5, 10
+    assert wl.cohort(policy("deadline", epochs=2), paces).target_seconds == pytest.approx(10.0)

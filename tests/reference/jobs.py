@@ -42,8 +42,6 @@ OPTIONS = {
     "workload.epochs": [0.5, 2.0],
     "workload.minEpochs": [0.4],
     "workload.maxEpochs": [2.0],
-    "workload.increment": [0.5],
-    "workload.quantile": [1.0],
     "evaluation.everyRounds": [0, 2],
     "evaluation.metric": ["loss", "auc", "test_loss"],
     "evaluation.mode": ["max", "min"],
@@ -98,7 +96,7 @@ NOT_DRAWN = {
         ["quorum.roundTimeoutSeconds", "quorum.lossGracePeriodSeconds", "startupDeadlineSeconds", "activeDeadlineSeconds"], _LIMIT
     ),
     **dict.fromkeys(["workers.maxRestartsPerWorker", "coordinator.maxRestarts"], _SUPERVISOR),
-    **dict.fromkeys(["failurePolicy.restartBackoffSeconds", "failurePolicy.nonRetryableExitCodes"], _SUPERVISOR),
+    "failurePolicy.restartBackoffSeconds": _SUPERVISOR,
     **dict.fromkeys(
         ["workers.image", "workers.template", "workers.data", "workers.stateClaimTemplate", "workers.stateClaimName"], _KUBERNETES
     ),
@@ -106,7 +104,7 @@ NOT_DRAWN = {
     **dict.fromkeys(["coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES),
-    **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy", "managedBy"], _KUBERNETES),
+    **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy"], _KUBERNETES),
 }
 """The fields that cannot affect the result, and why."""
 

@@ -133,7 +133,6 @@ def test_every_rule_of_a_model_is_in_the_crd():
     text = definition_yaml()
     for words in (
         "rounds can only be increased",
-        "managedBy is immutable",
         "set claimName or volume, not both",
         "set stateClaimName or stateClaimTemplate, not both",
         "minWorkers must not be greater",

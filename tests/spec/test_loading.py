@@ -130,12 +130,16 @@ def test_a_file_that_is_not_there(write, tmp_path):
         pytest.param("quorum: 75", "spec.quorum: 75 is not a mapping; allowed: a mapping with percent, minWorkers", id="no mapping"),
         pytest.param("quorum:", "spec.quorum: empty; allowed: a mapping with percent, minWorkers", id="an empty mapping"),
         pytest.param(
-            "managedBy: 5",
-            'spec.managedBy: 5 is read as a number; allowed: text of at most 63 characters, so write it in quotes: "5"',
+            "coordinator: {image: 5}",
+            'spec.coordinator.image: 5 is read as a number; allowed: text of at most 512 characters, so write it in quotes: "5"',
             id="text",
         ),
-        pytest.param("managedBy: on", 'so write it in quotes: "on"', id="a truth value for text"),
-        pytest.param(f"managedBy: {'x' * 64}", "spec.managedBy: 64 characters long; allowed: text of at most 63", id="too long"),
+        pytest.param("coordinator: {image: on}", 'so write it in quotes: "on"', id="a truth value for text"),
+        pytest.param(
+            f"coordinator: {{image: {'x' * 513}}}",
+            "spec.coordinator.image: 513 characters long; allowed: text of at most 512",
+            id="too long",
+        ),
         pytest.param('workers: {replicas: 1, image: ""}', "spec.workers.image: empty; allowed: text of at most 512", id="empty text"),
         pytest.param("cleanPodPolicy: Al", '"Al" is unknown, did you mean "All"? allowed: Running, All, None', id="nearly a choice"),
         pytest.param("cleanPodPolicy: x", '"x" is unknown; allowed: Running, All, None', id="no choice"),
@@ -168,8 +172,8 @@ def test_a_file_that_is_not_there(write, tmp_path):
             id="too many",
         ),
         pytest.param(
-            "failurePolicy: {nonRetryableExitCodes: [2, 300]}",
-            "spec.failurePolicy.nonRetryableExitCodes[1]: 300 is out of range; allowed: a whole number from 1 to 255",
+            "workers: {replicas: 1, code: {mayDiffer: [a, 300]}}",
+            "spec.workers.code.mayDiffer[1]: 300 is read as a number",
             id="in a list",
         ),
         pytest.param("aggregation: {algorithm: mean}", 'algorithm: unknown algorithm "mean"; allowed: fedavg', id="algorithm"),
@@ -178,10 +182,10 @@ def test_a_file_that_is_not_there(write, tmp_path):
         ),
         pytest.param("suspend: !!str x", 'spec.suspend: "x" is text', id="a tag that fits"),
         pytest.param("suspend: !!int x", 'spec.suspend: "x" does not match its tag !!int', id="a tag that does not"),
-        pytest.param("managedBy: !!binary aGk=", "spec.managedBy: the tag !!binary is not supported; remove it", id="a tag of YAML"),
-        pytest.param("managedBy: !!python/name:os.system x", "the tag !!python/name:os.system is not supported", id="a tag of Python"),
+        pytest.param("seed: !!binary aGk=", "spec.seed: the tag !!binary is not supported; remove it", id="a tag of YAML"),
+        pytest.param("seed: !!python/name:os.system x", "the tag !!python/name:os.system is not supported", id="a tag of Python"),
         pytest.param("quorum: !mine {percent: 5}", "spec.quorum: the tag !mine is not supported; remove it", id="a tag of one's own"),
-        pytest.param('managedBy: "\\ud800"', "spec.managedBy: not valid Unicode", id="half a character"),
+        pytest.param('coordinator: {image: "\\ud800"}', "spec.coordinator.image: not valid Unicode", id="half a character"),
     ],
 )
 def test_a_wrong_value_is_named_with_what_is_allowed(write, line, expected):
@@ -236,7 +240,7 @@ def test_all_problems_are_told_at_once_in_the_order_of_the_file(write):
     text = f"""{HEAD}  rounds: 0
   workload:
     polcy: aimd
-    increment: 0
+    epochs: 0
   quorum: {{percent: 150}}
   workers:
     replicas: many
@@ -246,7 +250,7 @@ def test_all_problems_are_told_at_once_in_the_order_of_the_file(write):
         "spec.task",
         "spec.rounds",
         "spec.workload.polcy",
-        "spec.workload.increment",
+        "spec.workload.epochs",
         "spec.quorum.percent",
         "spec.workers.replicas",
         '"x" is text; allowed',
@@ -344,10 +348,10 @@ def test_data_that_no_json_can_hold_is_an_invalid_job(value):
         pytest.param("spec.quorum.percent", "100", "quorum.percent", 100, id="a number in a mapping that is not there"),
         pytest.param("spec.rounds", "3", "rounds", 3, id="in place of the file's"),
         pytest.param("spec.task.parameters.lr", "0.1", "task.parameters", {"lr": "0.1"}, id="text that looks like a number"),
-        pytest.param("spec.managedBy", "on", "managed_by", "on", id="text that looks like a truth value"),
+        pytest.param("spec.coordinator.image", "on", "coordinator.image", "on", id="text that looks like a truth value"),
         pytest.param("spec.suspend", "true", "suspend", True, id="a truth value"),
         pytest.param("spec.quorum.graceSeconds", "", "quorum.grace_seconds", None, id="nothing means not set"),
-        pytest.param("spec.failurePolicy.nonRetryableExitCodes", "[2, 3]", "failure_policy.non_retryable_exit_codes", {2, 3}, id="a list"),
+        pytest.param("spec.workers.code.mayDiffer", "[a, b]", "workers.code.may_differ", ("a", "b"), id="a list"),
         pytest.param('spec.workers.template["a.b"][0].c', "x", "workers.template", {"a.b": [{"c": "x"}]}, id="a name with a dot"),
     ],
 )
@@ -428,8 +432,6 @@ def specs(draw):
         "workload": {"epochs": epochs, "minEpochs": min(epochs, draw(st.floats(0.01, 1)))},
         "quorum": {"percent": draw(st.integers(1, 100)), "minWorkers": draw(st.integers(1, replicas))},
         "workers": {"replicas": replicas, "template": draw(st.none() | st.dictionaries(texts, open_values, max_size=3))},
-        "managedBy": draw(st.none() | texts.filter(bool)),
-        "failurePolicy": {"nonRetryableExitCodes": draw(st.lists(st.integers(1, 255), max_size=4, unique=True))},
     }
     if draw(st.booleans()):
         spec["security"] = {"tls": draw(st.booleans())}
@@ -482,7 +484,7 @@ def test_a_resolved_job_says_where_each_value_came_from(write):
         "    minWorkers: 1  # default",
         "        nothing: null  # job.yaml:12",
         "    image: null  # job.yaml:13",
-        "    nonRetryableExitCodes: [2]  # default",
+        "    restartBackoffSeconds: 10  # default",
         "    tls: true  # default",
     ):
         assert line in lines

@@ -46,9 +46,8 @@ def test_every_default_is_the_documented_one():
         "seed": 0,
         "rounds": 10,
         "suspend": False,
-        "managedBy": None,
         "task": {"entrypoint": "my.task:make", "script": None, "parameters": {}, "initialWeights": None, "stallSeconds": None},
-        "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None, "increment": 0.25, "quantile": 0.5},
+        "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
         "evaluation": {"everyRounds": 1, **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")), "baselines": False},
         "quorum": {
             "percent": 75,
@@ -90,7 +89,7 @@ def test_every_default_is_the_documented_one():
             "maxRestarts": 3,
             "checkpoint": {"volumeClaimTemplate": None, "claimName": None, "url": None, "whenDeleted": None, "ephemeral": None, "keep": 3},
         },
-        "failurePolicy": {"restartBackoffSeconds": 10, "nonRetryableExitCodes": [2]},
+        "failurePolicy": {"restartBackoffSeconds": 10},
         "startupDeadlineSeconds": 1800,
         "activeDeadlineSeconds": None,
         "resumeCount": None,
@@ -105,8 +104,6 @@ def test_every_default_is_the_documented_one():
 BOUNDS = [
     ("seed", 0, 2147483647),
     ("rounds", 1, 100000),
-    ("workload.increment", 0.01, 10),
-    ("workload.quantile", 0.05, 1),
     ("evaluation.everyRounds", 0, 10000),
     ("quorum.percent", 1, 100),
     ("quorum.lossGracePeriodSeconds", 0, 604800),
@@ -159,9 +156,6 @@ def test_bounds_of_fields_that_depend_on_others(changes, least, most):
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="on and off are booleans in YAML"),
         pytest.param({"cleanPodPolicy": None}, "spec.cleanPodPolicy", id="null is not None"),
         pytest.param({"workers.data": {}}, "spec.workers.data", id="a mapping for a list"),
-        pytest.param(
-            {"failurePolicy.nonRetryableExitCodes": [2, 256]}, "spec.failurePolicy.nonRetryableExitCodes.1", id="no such exit code"
-        ),
         pytest.param({"task.parameters": {"x" * 65: ""}}, f"spec.task.parameters.{'x' * 65}.[key]", id="a long name"),
         pytest.param({"task.parameters": {"x": "y" * 4097}}, "spec.task.parameters.x", id="a long value"),
         pytest.param({"task.parameters": {str(i): "" for i in range(65)}}, "spec.task.parameters", id="many parameters"),

@@ -49,7 +49,6 @@ def make_job(changes=None, status=None, **fields):
         "resource_version": "7",
         "created_at": ago(100),
         "deleting": False,
-        "managed_elsewhere": False,
         "labels": {},
         "queue": None,
     }

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.cli.fedjob.pods import COORDINATOR
-from fedcore.cli.fedjob.snapshot import OPERATOR
 from fedcore.protocol.progress import Missing
 from fedcore.protocol.reasons import EARLY_STOPS, EndReason
 from fedcore.spec.status import REFUSED
@@ -198,8 +197,6 @@ def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     accepted, suspended = snapshot.condition("Accepted"), snapshot.condition("Suspended")
     if snapshot.deleting:
         yield (f"{job} is being deleted, together with its pods",)
-    elif snapshot.managed_by != OPERATOR:
-        yield (f"{job} is managed by {snapshot.managed_by} (spec.managedBy), and FedCore's operator ignores it",)
     elif snapshot.end is not None:
         yield from _end(snapshot, now)
     elif accepted is None:

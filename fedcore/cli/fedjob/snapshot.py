@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from fedcore.spec import Condition
     from fedcore.spec.status import MetricValue, WorkerIndex
 
-OPERATOR = "fedcore.dev/operator"
-
 
 @dataclass(frozen=True, slots=True)
 class ReportedEvent:
@@ -49,7 +47,6 @@ class Snapshot:
     uid: str
     created: datetime
     deleting: bool
-    managed_by: str
     generation: int
     suspend: bool
     resume_count: int
@@ -140,7 +137,6 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         uid=metadata["uid"],
         created=created,
         deleting="deletionTimestamp" in metadata,
-        managed_by=str(spec.get("managedBy") or OPERATOR),
         generation=int(metadata.get("generation") or 0),
         suspend=bool(spec.get("suspend")),
         resume_count=int(spec.get("resumeCount") or 0),

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
-from fedcore.cli.fedjob.snapshot import OPERATOR
 from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.files.project import project_files
 from fedcore.flower.detection import PYPROJECT, is_flower_app
@@ -233,8 +232,6 @@ def _refusal(source: JobSource) -> str | None:
     """Wait for the operator's decision, and return why it refuses the job. Return None if it accepts it or does not answer."""
     deadline = time.monotonic() + _ACCEPT_SECONDS
     while (accepted := (snapshot := source.read()).condition("Accepted")) is None:
-        if snapshot.managed_by != OPERATOR:
-            return None
         if time.monotonic() > deadline:
             _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {source.name} -n {source.namespace}` has more")
             return None

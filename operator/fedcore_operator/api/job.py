@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
 from fedcore.spec.times import parse_time
-from fedcore_operator.api.names import CONTROLLER_NAME, QUEUE_LABEL
+from fedcore_operator.api.names import QUEUE_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -33,8 +33,6 @@ class StoredJob:
     created_at: datetime
     deleting: bool
     """The job is being deleted; Kubernetes' garbage collection deletes its pods and other objects."""
-    managed_elsewhere: bool
-    """``spec.managedBy`` names another controller; this operator does not touch the job, not even its status."""
     labels: Mapping[str, str]
     """Labels without a prefix, such as ``team``. Prefixed labels belong to the tool that created the job."""
     queue: str | None
@@ -75,7 +73,6 @@ def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
         "resource_version": metadata.get("resourceVersion", ""),
         "created_at": parse_time(metadata["creationTimestamp"]),
         "deleting": "deletionTimestamp" in metadata,
-        "managed_elsewhere": spec.get("managedBy", CONTROLLER_NAME) != CONTROLLER_NAME,
         "labels": {name: value for name, value in labels.items() if "/" not in name},
         "queue": labels.get(QUEUE_LABEL),
         "status": _parse_status(raw.get("status")),

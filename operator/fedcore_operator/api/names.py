@@ -14,7 +14,7 @@ GROUP, VERSION = API_VERSION.split("/")
 PLURAL = "federatedjobs"
 SITES = "federatedsites"
 CONTROLLER_NAME = "fedcore.dev/operator"
-"""Value of ``spec.managedBy`` for jobs of this operator, and ``reportingController`` of its events."""
+"""``reportingController`` of the operator's events."""
 FIELD_MANAGER = "fedcore-operator"
 """Field manager of everything that the operator creates or applies."""
 

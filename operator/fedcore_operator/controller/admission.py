@@ -56,7 +56,7 @@ class DryRunResult:
 
 def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGuard[Job]:
     """Return whether to dry-run the job's pods: once for each spec, and again while the namespace or the settings do not admit them."""
-    if isinstance(job, RejectedJob) or job.managed_elsewhere or job.deleting:
+    if isinstance(job, RejectedJob) or job.deleting:
         return False
     if job.problem or template_problems(job.spec) or forbidden_fields(job, settings):
         return False

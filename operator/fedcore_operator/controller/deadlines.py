@@ -9,6 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.quorum import required
 from fedcore.spec.status import MESSAGE_CHARS, Ending
@@ -79,7 +80,7 @@ def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | Non
         return EndReason.QUORUM_UNREACHABLE, message
     _, index, last = max(ends, key=lambda end: end[:2])
     message = f"{message}; {describe_exit(f'worker-{index}', last)}"[:MESSAGE_CHARS]
-    fatal = last.exit_code in job.spec.failure_policy.non_retryable_exit_codes
+    fatal = last.exit_code == NON_RETRYABLE_EXIT_CODE
     return EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.QUORUM_UNREACHABLE, message
 
 

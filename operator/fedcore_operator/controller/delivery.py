@@ -87,7 +87,7 @@ def _why_over(status: Status, delivery: DeliveryStatus, pod: JobPod | None, obse
     """Return why the current attempt is over, in case that it has delivered nothing; empty if it goes on."""
     assert delivery.start_time is not None
     if pod is not None and has_ended(pod, now):
-        end = attempt_end(pod, frozenset(), now).exit
+        end = attempt_end(pod, now).exit
         return "no site fetched the model in time" if end.exit_code == 0 else describe_exit(pod.name, end)
     if not delivery.serving:
         return delivery.obstacle or "the sites were away again, or were suspended"

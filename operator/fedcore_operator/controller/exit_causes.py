@@ -10,11 +10,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from fedcore.engine.restart_policy import Cause
+from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, Cause
 from fedcore.spec.status import COORDINATOR_EXIT_CHARS, WORKER_EXIT_CHARS, LastExit
 
 if TYPE_CHECKING:
-    from collections.abc import Set as AbstractSet
     from datetime import datetime
 
     from fedcore_operator.controller.observation import ContainerExit, JobPod
@@ -53,8 +52,8 @@ def has_ended(pod: JobPod, now: datetime, *, exclusive_volume: bool = False) -> 
     return pod.exit is not None or pod.terminated or (is_lost and not exclusive_volume)
 
 
-def attempt_end(pod: JobPod, non_retryable: AbstractSet[int], now: datetime) -> AttemptEnd:
-    """Return how an attempt ended, given that it has. ``non_retryable``: exit codes after which a restart would not help."""
+def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
+    """Return how an attempt ended, given that it has."""
     max_chars = COORDINATOR_EXIT_CHARS if pod.index is None else WORKER_EXIT_CHARS
     if pod.exit is None and pod.init_exit is not None and not _is_disrupted(pod):
         name, container = pod.init_exit
@@ -69,7 +68,7 @@ def attempt_end(pod: JobPod, non_retryable: AbstractSet[int], now: datetime) -> 
         reason = pod.reason or pod.disruption or ("NodeLost" if pod.deletion_deadline is not None else "Failed")
         message = pod.message or "the pod ended before its container ran"
         return AttemptEnd(Cause.DISRUPTED, LastExit(reason=reason[:128], message=message[:max_chars], time=time), pod.running_since)
-    cause = _cause(pod, pod.exit, non_retryable)
+    cause = _cause(pod, pod.exit)
     message = pod.exit.message or pod.message
     last_exit = LastExit(reason=_reason(pod, pod.exit, cause)[:128], exit_code=pod.exit.code, message=message[:max_chars], time=pod.exit.at)
     return AttemptEnd(cause, last_exit, pod.exit.started_at)
@@ -84,7 +83,7 @@ def _is_disrupted(pod: JobPod) -> bool:
     return pod.disruption is not None or pod.reason in DISRUPTION_REASONS or pod.deletion_deadline is not None
 
 
-def _cause(pod: JobPod, container: ContainerExit, non_retryable: AbstractSet[int]) -> Cause:
+def _cause(pod: JobPod, container: ContainerExit) -> Cause:
     is_worker = pod.index is not None
     if is_worker and container.reason == _STOPPED:
         return Cause.FINISHED
@@ -94,7 +93,7 @@ def _cause(pod: JobPod, container: ContainerExit, non_retryable: AbstractSet[int
         return Cause.DISRUPTED
     # These have a non-retryable exit code, but go away when the previous attempt is gone.
     is_temporary = container.reason == (_NAME_IN_USE if is_worker else _RUN_DIRECTORY_LOCKED)
-    if container.code in non_retryable and not is_temporary:
+    if container.code == NON_RETRYABLE_EXIT_CODE and not is_temporary:
         return Cause.FATAL
     return Cause.FAILED
 

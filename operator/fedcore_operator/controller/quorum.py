@@ -57,7 +57,7 @@ def _count(status: Status, job: Job, observed: Observation, now: datetime, first
         if pod is None or index >= first:
             continue
         if has_ended(pod, now):
-            finished += attempt_end(pod, frozenset(), now).cause is Cause.FINISHED
+            finished += attempt_end(pod, now).cause is Cause.FINISHED
         else:
             active += 1
             ready += pod.ready

@@ -62,7 +62,7 @@ def reconcile(job: Job | RejectedJob, observed: Observation, settings: OperatorS
     """Decide what to do about a job."""
     now = now.replace(microsecond=0)  # times in the API have whole seconds, and a status should read back as it was written
     before = job.status
-    if job.managed_elsewhere or job.deleting:
+    if job.deleting:
         return Decision(before)
     if isinstance(job, RejectedJob):
         return _reconcile_rejected(job, observed, now)

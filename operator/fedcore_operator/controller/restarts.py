@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, after_end
+from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, Cause, GaveUp, Record, RestartPolicy, after_end
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.status import CoordinatorStatus, LastExit, WorkerIndex
@@ -20,7 +20,7 @@ from fedcore_operator.controller.exit_causes import AttemptEnd, attempt_end, del
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume, keeps_checkpoints
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Iterable
 
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
@@ -44,7 +44,7 @@ def restart_coordinator(status: Status, job: Job, observed: Observation, now: da
     if pod is None:
         return _next_coordinator(status, job, deleted_attempt_end(now), now) if entry.started else status
     if has_ended(pod, now, exclusive_volume=has_checkpoint_volume(job)):
-        return _next_coordinator(status, job, attempt_end(pod, job.spec.failure_policy.non_retryable_exit_codes, now), now)
+        return _next_coordinator(status, job, attempt_end(pod, now), now)
     # Without storage the coordinator is not replaced, since the run would start over.
     if job.spec.security.tls and keeps_checkpoints(job) and pod.deletion_deadline is None and now >= pod.created_at + _RENEW_AFTER:
         renewed = entry.model_copy(update={"attempt": entry.attempt + 1, "started": False})
@@ -75,7 +75,6 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
     entries = {entry.index: entry for entry in status.worker_indexes}
     started = started_workers(status)
     policy = RestartPolicy(job.spec.workers.max_restarts_per_worker, job.spec.failure_policy.restart_backoff_seconds)
-    non_retryable = job.spec.failure_policy.non_retryable_exit_codes
     coordinator = observed.pods.get(None, status.coordinator.attempt)
     for index in job.spec.workers.own_slots:
         entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
@@ -85,7 +84,7 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
         if status.ending is not None:
             continue  # as for the coordinator, nothing is restarted anymore
         if entry.gave_up:
-            revived = _revive(entry, policy, non_retryable)
+            revived = _revive(entry, policy)
             if revived is not None:
                 entries[index] = revived
                 started.discard(index)
@@ -93,7 +92,7 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
         if pod is None:
             end = deleted_attempt_end(now) if index in started else None
         else:
-            end = attempt_end(pod, non_retryable, now) if has_ended(pod, now) else None
+            end = attempt_end(pod, now) if has_ended(pod, now) else None
         if end is not None and end.cause is Cause.FINISHED and _was_stopped_by_earlier_coordinator(end, coordinator):
             end = replace(end, cause=Cause.DISRUPTED)
         if end is None or end.cause is Cause.FINISHED:
@@ -164,9 +163,9 @@ def _next_attempt(entry: CoordinatorStatus | WorkerIndex, end: AttemptEnd, polic
     }
 
 
-def _revive(entry: WorkerIndex, policy: RestartPolicy, non_retryable: Collection[int]) -> WorkerIndex | None:
+def _revive(entry: WorkerIndex, policy: RestartPolicy) -> WorkerIndex | None:
     """Return the next attempt of a worker that was given up, if the job's failure policy allows one now."""
-    if entry.last_exit is None or entry.last_exit.exit_code in non_retryable:
+    if entry.last_exit is None or entry.last_exit.exit_code == NON_RETRYABLE_EXIT_CODE:
         return None
     update = _next_attempt(entry, AttemptEnd(Cause.FAILED, entry.last_exit), policy)
     return None if isinstance(update, GaveUp) else entry.model_copy(update={**update, "gave_up": False})

@@ -75,7 +75,7 @@ class StateCollector(Collector):
                 # The cache never changes an object, it replaces it.
                 parsed[key] = known if known is not None and known[0] is raw else (raw, parse_job(raw))
         self._parsed = parsed
-        return {key: job for key, (_, job) in parsed.items() if not job.managed_elsewhere}
+        return {key: job for key, (_, job) in parsed.items()}
 
 
 def metrics_handler(registry: CollectorRegistry) -> Callable[[web.Request], Awaitable[web.Response]]:

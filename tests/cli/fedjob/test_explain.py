@@ -10,9 +10,9 @@ import pytest
 from fedcore.cli.fedjob.explain import explain, named
 from fedcore.cli.fedjob.pods import IMAGE_PULL_FAILED
 from fedcore.client.exit_status import ExitReason, after_fault
+from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.spec.models import FailurePolicy
 from fedcore.spec.status import REFUSED
 from fedcore.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
 from fedcore_operator.api.conditions import ConditionType, Reason
@@ -111,9 +111,9 @@ def test_every_end_of_an_attempt_has_words(word):
 
 
 def test_who_was_refused_is_told_what_makes_a_new_secret():
-    """Such an end is not retried by default, so no next attempt brings a new token or certificate."""
+    """Such an end is not retried, so no next attempt brings a new token or certificate."""
     end = after_fault(FaultCode.UNAUTHORIZED, "unauthorized: no")
-    assert end.exit_code in FailurePolicy().non_retryable_exit_codes
+    assert end.exit_code == NON_RETRYABLE_EXIT_CODE
     entries = [{"index": 2, "attempt": 1, "lastExit": last_exit(end.reason, end.exit_code, end.message)}]
     text = told(failed("NonRetryableExit", workerIndexes=entries))
     assert "worker-2 was rejected by the coordinator" in text
@@ -153,7 +153,6 @@ IMAGE = [waiting(index, reason="ImagePullBackOff", message='Back-off pulling ima
     [
         pytest.param(job(metadata={"creationTimestamp": ago(5)}), [], [], ["applied 5 s ago", "not processed it yet"], id="just applied"),
         pytest.param(job(), [], [], ["applied 100 s ago", "What to do", "component=operator"], id="no operator"),
-        pytest.param(job(spec={"managedBy": "kueue.x-k8s.io/multikueue"}), [], [], ["managed by kueue"], id="managed elsewhere"),
         pytest.param(job(metadata={"deletionTimestamp": ago(1)}), [], [], ["is being deleted"], id="deleted"),
         pytest.param(
             running(("Accepted", "False", "InvalidJob", "spec.workers.data.1: twice at /data")),

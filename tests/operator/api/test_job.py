@@ -24,18 +24,6 @@ def test_a_valid_job():
 
 
 @pytest.mark.parametrize(
-    ("spec", "expected"),
-    [
-        pytest.param({}, False, id="unset"),
-        pytest.param({"managedBy": "fedcore.dev/operator"}, False, id="ours"),
-        pytest.param({"managedBy": "kueue.x-k8s.io/multikueue"}, True, id="another controller"),
-    ],
-)
-def test_managed_elsewhere(spec, expected):
-    assert parse_job(raw_job(spec)).managed_elsewhere is expected
-
-
-@pytest.mark.parametrize(
     ("spec", "problem"),
     [
         pytest.param({"quorum": {"minWorkers": 9}}, "spec.quorum.minWorkers: 9 is above workers.replicas (4)", id="two fields"),

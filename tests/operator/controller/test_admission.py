@@ -34,7 +34,6 @@ ACCEPTED = ("Accepted", "True", "Valid")
         pytest.param([], {"workers.template": {"spec": {"hostname": "x"}}}, {}, False, id="known to be invalid"),
         pytest.param([], {}, {"namespace": "fedcore"}, False, id="known to be forbidden"),
         pytest.param([("Accepted", "False", "JobForbidden")], {}, {}, True, id="the settings have changed"),
-        pytest.param([], {}, {"managed_elsewhere": True}, False, id="another controller's"),
         pytest.param([], {}, {"deleting": True}, False, id="being deleted"),
     ],
 )

@@ -9,7 +9,6 @@ from fedcore_operator.controller import exit_causes
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended
 from support.operator_objects import NOW, ago, later, make_exit, make_pod
 
-NON_RETRYABLE = frozenset({2})
 FETCH = ("fetch", make_exit(2, message=f"{'x' * 900}s3: access denied"))
 
 
@@ -59,27 +58,22 @@ FETCH = ("fetch", make_exit(2, message=f"{'x' * 900}s3: access denied"))
 )
 def test_cause(pod, cause, reason):
     assert has_ended(pod, NOW)
-    end = attempt_end(pod, NON_RETRYABLE, NOW)
+    end = attempt_end(pod, NOW)
     assert (end.cause, end.exit.reason) == (cause, reason)
 
 
 def test_the_last_words_of_an_init_container():
-    end = attempt_end(make_pod(0, terminated=True, init_exit=FETCH), NON_RETRYABLE, NOW)
+    end = attempt_end(make_pod(0, terminated=True, init_exit=FETCH), NOW)
     assert end.exit.message.startswith("init container fetch ended with exit code 2: xxx")
     assert end.exit.message.endswith("s3: access denied")
     assert (end.exit.exit_code, len(end.exit.message)) == (None, 160)
 
 
-def test_the_job_chooses_the_non_retryable_codes():
-    assert attempt_end(make_pod(0, exit=7), frozenset({7}), NOW).cause is Cause.FATAL
-    assert attempt_end(make_pod(0, exit=2), frozenset(), NOW).cause is Cause.FAILED
-
-
 def test_times_and_message_of_the_container():
-    end = attempt_end(make_pod(0, exit=make_exit(1, message="x" * 900)), NON_RETRYABLE, NOW)
+    end = attempt_end(make_pod(0, exit=make_exit(1, message="x" * 900)), NOW)
     assert (end.started_at, end.exit.time, end.exit.exit_code) == (ago(55), ago(5), 1)
     assert len(end.exit.message) == 160
-    assert len(attempt_end(make_pod(exit=make_exit(1, message="x" * 900)), NON_RETRYABLE, NOW).exit.message) == 512
+    assert len(attempt_end(make_pod(exit=make_exit(1, message="x" * 900)), NOW).exit.message) == 512
 
 
 @pytest.mark.parametrize(

@@ -23,9 +23,8 @@ from support.operator_objects import (
 )
 
 
-@pytest.mark.parametrize("fields", [{"managed_elsewhere": True}, {"deleting": True}], ids=str)
-def test_a_job_that_is_left_alone(fields):
-    job = make_job(status=running_status(), **fields)
+def test_a_job_that_is_being_deleted_is_left_alone():
+    job = make_job(status=running_status(), deleting=True)
     assert reconcile(job, observe(make_pod(exit=1)), SETTINGS, NOW) == Decision(job.status)
 
 

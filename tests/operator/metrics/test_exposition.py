@@ -112,14 +112,6 @@ def test_series_follow_the_status_and_disappear_with_the_job(operator):
     assert operator.value(metrics.JOBS, namespace="ns", phase="Pending") is None
 
 
-def test_jobs_of_other_controllers_have_no_series(operator):
-    other = raw_job("other")
-    other["spec"] = {**other["spec"], "managedBy": "example.com/controller"}
-    operator.cache.handle_job_event("ADDED", other)
-    assert operator.value(metrics.JOBS, namespace="ns", phase="Pending") == 1
-    assert operator.value(metrics.JOB_TARGET_ROUNDS, namespace="ns", federatedjob="other") is None
-
-
 def test_queue_depth_counts_due_keys(operator):
     for name, delay in (("a", 0.0), ("b", -3.0), ("c", 60.0)):
         operator.queue.add(JobKey("ns", name), delay)
