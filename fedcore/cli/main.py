@@ -187,7 +187,6 @@ def run(
     json: Annotated[bool, typer.Option("--json", rich_help_panel=_OUTPUT, help="Print a JSON summary at the end.")] = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", rich_help_panel=_OUTPUT, help="Do not show progress.")] = False,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", rich_help_panel=_OUTPUT, help="Print every event.")] = False,
-    no_color: Annotated[bool, typer.Option("--no-color", rich_help_panel=_OUTPUT, help="Disable colors, like NO_COLOR.")] = False,
     log_format: Annotated[
         str, typer.Option(envvar="FEDCORE_LOG_FORMAT", metavar="text|json", rich_help_panel=_OUTPUT, help="Output format.")
     ] = "text",
@@ -241,7 +240,6 @@ def run(
         json=json,
         quiet=quiet,
         verbose=verbose,
-        color=not no_color,
         log_format="json" if log_format == "json" else "text",
         report=report,
         simulate=simulate,
@@ -320,7 +318,6 @@ def list_(folder: Annotated[Path, typer.Argument(help="Folder that contains the 
 def watch(
     run: _Latest = "latest",
     *,
-    no_color: Annotated[bool, typer.Option("--no-color", help="Disable colors, like NO_COLOR.")] = False,
     log_format: Annotated[str, typer.Option(metavar="text|json", help="Output format.")] = "text",
 ) -> None:
     """Show the live progress of a run.
@@ -332,7 +329,7 @@ def watch(
     from fedcore.cli.runs import watch as watch_now
 
     with _finding_run():
-        raise typer.Exit(watch_now(run, color=not no_color, log_format="json" if log_format == "json" else "text"))
+        raise typer.Exit(watch_now(run, log_format="json" if log_format == "json" else "text"))
 
 
 @_command(epilog="Examples: [bold]fedcore why[/bold]  ·  [bold]fedcore why runs/20261124-091103-mnist[/bold]")

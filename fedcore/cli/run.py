@@ -58,7 +58,6 @@ class RunOptions:
     json: bool = False
     quiet: bool = False
     verbose: bool = False
-    color: bool = True
     log_format: Literal["text", "json"] = "text"
     report: bool = True
     simulate: bool = False
@@ -199,7 +198,6 @@ def run_view(plan: Plan, options: RunOptions) -> AbstractContextManager[View]:
         spec.quorum,
         evaluators=spec.workers.evaluators,
         subtitle=" · ".join(describe_clients(spec.simulation)),
-        color=options.color,
         verbose=options.verbose,
         log_format=options.log_format,
         extras={"run_started": {"page": plan.page_url}, "run_finished": {"run_dir": str(plan.directory.path)}},

@@ -58,14 +58,14 @@ def list_runs(folder: Path) -> int:
     return 0
 
 
-def watch(run: str, *, color: bool, log_format: Literal["text", "json"]) -> int:
+def watch(run: str, *, log_format: Literal["text", "json"]) -> int:
     """Show a run until it ends, and return its exit code."""
-    summary = follow(find_run(run), color=color, log_format=log_format)
+    summary = follow(find_run(run), log_format=log_format)
     print("\n".join(closing(summary, [])))
     return int(summary["exit_code"])
 
 
-def follow(run_dir: Path, *, color: bool = True, log_format: Literal["text", "json"] = "text") -> dict[str, Any]:
+def follow(run_dir: Path, *, log_format: Literal["text", "json"] = "text") -> dict[str, Any]:
     """Show a run until it ends, and return its summary."""
     tail = EventTail(run_dir, from_start=True)
     job = load_job(run_dir / JOB)
@@ -74,9 +74,7 @@ def follow(run_dir: Path, *, color: bool = True, log_format: Literal["text", "js
     extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
     subtitle = " · ".join(describe_clients(job.spec.simulation))
     evaluators = job.spec.workers.evaluators
-    with make_view(
-        job.metadata.name, *_size(job), evaluators=evaluators, subtitle=subtitle, color=color, log_format=log_format, extras=extras
-    ) as view:
+    with make_view(job.metadata.name, *_size(job), evaluators=evaluators, subtitle=subtitle, log_format=log_format, extras=extras) as view:
         for event in past:
             view.event(event)
         for _ in _while_running(run_dir):

@@ -48,7 +48,7 @@ class WorkerOptions(ProcessOptions):
     INTERNAL: ClassVar[frozenset[str]] = frozenset(
         {
             "ready_file",
-            "ready_grace_seconds",
+            "drain_seconds",
             "termination_file",
             "lifeline_fd",
             "job_id",
@@ -154,8 +154,6 @@ class WorkerOptions(ProcessOptions):
     """How long to retry when the coordinator does not respond. The default is longer than it takes to move its pod to another node."""
     drain_seconds: float = Field(20.0, ge=0)
     """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a pod."""
-    ready_grace_seconds: float = Field(60.0, ge=0)
-    """How long the ready file outlives the session, so that a restart of the coordinator does not make all workers unready."""
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:

@@ -27,7 +27,6 @@ def make_view(
     evaluators: int = 0,
     subtitle: str = "",
     registered: WorkerState = WorkerState.IDLE,
-    color: bool = True,
     verbose: bool = False,
     log_format: Literal["text", "json"] = "text",
     extras: Mapping[str, Mapping[str, Any]] | None = None,
@@ -42,8 +41,6 @@ def make_view(
         Text for the end of the live table's header, such as where the job runs.
     registered : WorkerState
         See `LiveState`.
-    color
-        Use colors, unless the environment has ``NO_COLOR``.
     verbose, log_format, extras
         See `PlainView`, which is used with ``verbose``, for JSON, and when stderr is not a terminal.
     """
@@ -62,4 +59,4 @@ def make_view(
 
     from fedcore.views.live_view import LiveView
 
-    return LiveView(Console(stderr=True, highlight=False, no_color=None if color else True), state, header)
+    return LiveView(Console(stderr=True, highlight=False), state, header)

@@ -47,7 +47,7 @@ def _work(options: WorkerOptions, timer: StallTimer | None, devices: Devices | N
         except OSError as error:
             message = f"--metrics-port: cannot listen on port {options.metrics_port}: {error.strerror}"
             return _end(options, ExitStatus(ExitReason.INVALID, message))
-    ready = ReadinessFile(options.ready_file, options.ready_grace_seconds)
+    ready = ReadinessFile(options.ready_file)
     ready.remove()
     worker = WorkerLoop(options, signals, ready, observer, devices, timer=timer)
 

@@ -18,9 +18,10 @@ class ReadinessFile:
         None: no file.
     grace_seconds : float
         How long the file stays after the coordinator's last response.
+        The default outlasts a restart of the coordinator.
     """
 
-    def __init__(self, path: Path | None, grace_seconds: float) -> None:
+    def __init__(self, path: Path | None, grace_seconds: float = 60.0) -> None:
         self._path = path
         self._grace_seconds = grace_seconds
         self._refreshed_at = 0.0

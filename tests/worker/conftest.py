@@ -329,7 +329,7 @@ def start(tmp_path):
         values = {"index": 0, "unreachable_seconds": 20.0, "ready_file": tmp_path / "ready", **given}
         options = WorkerOptions(coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values)
         signals = SignalHandler(options.drain_seconds)
-        worker = WorkerLoop(options, signals, ReadinessFile(options.ready_file, options.ready_grace_seconds))
+        worker = WorkerLoop(options, signals, ReadinessFile(options.ready_file))
         statuses = []
         thread = threading.Thread(target=lambda: statuses.append(worker.run()), daemon=True)
         thread.start()

@@ -5,6 +5,7 @@ The operator keeps the pod of each current attempt and of the one before it, who
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import threading
@@ -43,7 +44,6 @@ class LogsOptions:
     previous: bool = False
     follow: bool = False
     tail: int | None = None
-    color: bool = True
 
 
 def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
@@ -106,7 +106,7 @@ class _Printer:
     def __init__(self, source: JobSource, options: LogsOptions) -> None:
         self._source = source
         self._options = options
-        self._color = options.color and sys.stdout.isatty()
+        self._color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
         self._lock = threading.Lock()
         self.closed = threading.Event()
         """Set when standard output is closed."""

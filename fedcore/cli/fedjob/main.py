@@ -211,7 +211,6 @@ def watch(
     timeout: Annotated[
         str | None, typer.Option(metavar="DURATION", help="Stop watching after this long, for example 90s, 5m or 1h30m.")
     ] = None,
-    no_color: Annotated[bool, typer.Option("--no-color", help="Disable colors, like NO_COLOR.")] = False,
     log_format: Annotated[str, typer.Option(metavar="text|json", help="Output format.")] = "text",
 ) -> None:
     """Show the live progress of a job.
@@ -227,7 +226,7 @@ def watch(
     from fedcore.cli.fedjob.watch import WatchOptions
     from fedcore.cli.fedjob.watch import watch as watch_now
 
-    options = WatchOptions(timeout_seconds=seconds, color=not no_color, log_format="json" if log_format == "json" else "text")
+    options = WatchOptions(timeout_seconds=seconds, log_format="json" if log_format == "json" else "text")
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         raise typer.Exit(watch_now(http, chosen, job, options))
 
@@ -328,7 +327,6 @@ def logs(
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
-    no_color: Annotated[bool, typer.Option("--no-color", help="Disable colors.")] = False,
 ) -> None:
     """Print the logs of a job's pods, prefixing each line with the pod name.
 
@@ -350,7 +348,6 @@ def logs(
         previous=previous,
         follow=follow,
         tail=tail,
-        color=not no_color and not os.environ.get("NO_COLOR"),
     )
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         raise typer.Exit(print_logs(http, chosen, job, options))

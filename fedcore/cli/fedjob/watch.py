@@ -34,7 +34,6 @@ class WatchOptions:
     """The options of ``kubectl fedjob watch``."""
 
     timeout_seconds: float | None = None
-    color: bool = True
     log_format: Literal["text", "json"] = "text"
 
 
@@ -59,7 +58,6 @@ def watch(http: Http, namespace: str, name: str, options: WatchOptions) -> int:
         evaluators=snapshot.evaluators,
         subtitle=f"{http.context}/{snapshot.namespace}",
         registered=WorkerState.READY,
-        color=options.color,
         log_format=options.log_format,
     ) as view:
         snapshot = _follow(view, source, snapshot, deadline)
