@@ -24,6 +24,7 @@ from fedcore.api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.cli import runs as commands
 from fedcore.cli.report import current_summary, find_run
 from fedcore.cli.validate import find_job_file
+from fedcore.files.project import project_digest
 from fedcore.files.sync import write_atomically
 from fedcore.flower.detection import is_flower_app
 from fedcore.protocol.events import VersionEvaluated
@@ -46,7 +47,7 @@ from fedcore.report.tables import Tables, metric_columns, with_all_columns
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_job, load_job, read_job
 from fedcore.supervision.processes import COMMAND
-from fedcore.tasks.digest import hash_code, hash_imported_code, project_digest
+from fedcore.tasks.digest import hash_code, hash_imported_code
 from fedcore.views.final_message import closing
 from fedcore.views.terminal import align
 

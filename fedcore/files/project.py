@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
     from pathlib import Path
 
     from pathspec import GitIgnoreSpec
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
 
 IGNORE_FILES = (".gitignore", ".fedcoreignore")
 """Both have the syntax of Git, and apply to their folder and below. The second overrides the first, so ``!name`` brings a file back."""
+DIGEST_CHARS = 16
+"""Hex digits of a SHA-256 that suffice to notice an accidental difference in code."""
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".dylib", ".sh")
 _IGNORED = (".*", "*.key", "*.pem", "*.crt", "*.token", "*.log", "nohup.out", "lightning_logs/", "mlruns/", "wandb/")
 """Hidden files, keys and logs. An ignore file can bring them back."""
@@ -88,6 +92,11 @@ def walk_project(folder: Path, *, ignored_code: bool = False, also_ignore: Colle
                 yield here / name
 
     return walk(folder, ((folder, GitIgnoreSpec.from_lines(_IGNORED + _LETTERS)),), frozenset(), ignored=False)
+
+
+def project_digest(files: Mapping[str, str]) -> str:
+    """Return one SHA-256 for the checksums of files, given by their relative paths."""
+    return hashlib.sha256(json.dumps(sorted(files.items())).encode()).hexdigest()
 
 
 def is_code(name: str) -> bool:

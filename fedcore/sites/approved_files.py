@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING
 
 from fedcore.files.fingerprint import hash_file, strict_fingerprint
 from fedcore.files.lock import lock_file
-from fedcore.files.project import is_code, walk_project
+from fedcore.files.project import is_code, project_digest, walk_project
 from fedcore.files.sync import write_atomically
-from fedcore.tasks.digest import project_digest
 from fedcore.tasks.project import Project, distribution_paths, find_user_project
 from fedcore.tensors.kernels import LIBRARY
 

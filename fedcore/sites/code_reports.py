@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+from fedcore.files.project import DIGEST_CHARS, project_digest
 from fedcore.sites.offers import ExpectedCode
-from fedcore.tasks.digest import DIGEST_CHARS, project_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -1,14 +1,14 @@
 """Identify a project's code, to tell whether two sites, or two runs of a sweep or a notebook, have the same.
 
 `hash_code` covers only what an entrypoint imports, so that editing a README or a notebook makes no difference. A site's approval covers
-the whole project instead (`fedcore.sites.approved_files`). `project_digest` turns either into a single checksum.
+the whole project instead (`fedcore.sites.approved_files`).
+`fedcore.files.project.project_digest` turns either into a single checksum.
 """
 
 from __future__ import annotations
 
 import ast
 import hashlib
-import json
 import tomllib
 import warnings
 from fnmatch import fnmatchcase
@@ -16,22 +16,14 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from fedcore.files.fingerprint import strict_fingerprint
-from fedcore.files.project import walk_project
+from fedcore.files.project import DIGEST_CHARS, walk_project
 from fedcore.tasks.project import FLOWER_ENTRYPOINTS, distribution_paths, find_project, find_user_project, foreign_modules, is_script
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator
     from pathlib import Path
 
     from fedcore.tasks.project import Project
-
-DIGEST_CHARS = 16
-"""Hex digits of a file's SHA-256 that `hash_code` keeps."""
-
-
-def project_digest(files: Mapping[str, str]) -> str:
-    """Return one SHA-256 for the checksums of files, given by their relative paths."""
-    return hashlib.sha256(json.dumps(sorted(files.items())).encode()).hexdigest()
 
 
 def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()) -> dict[str, str]:
