@@ -142,7 +142,7 @@ class Offer(_Message):
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked and without noise."""
     code: ExpectedCode | None = None
-    """None if the hub is too old to compare code."""
+    """None in an offer that is only checked against a policy."""
     phase: str = ""
     restarts: int = 0
     """How often the run has been resumed or, on a cluster, continued after its end."""
