@@ -7,8 +7,12 @@ FLOWER    := $(VENV)/flower
 # The versions of flwr that fedcore/flower/project.py accepts; the newest is last.
 FLWR_VERSIONS := 1.40 1.41 1.42
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
-# Two more than there are cores, and at most 4: many tests wait for a process or a deadline. With CI, the tests with nodes take those.
-TEST_PROCESSES ?= $(shell wanted=$$(($$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + $(if $(CI),0,2))); echo $$((wanted < 4 ? wanted : 4)))
+CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
+# Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests with nodes take those.
+TEST_PROCESSES ?= $(shell echo $$(($(CORES) + $(if $(CI),0,2))))
+CLUSTERS ?= $(if $(FEDCORE_E2E_KUBECONFIG),0,2)
+BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+ELSEWHERE := e2e or examples or long
 # Some tests call make themselves.
 PYTEST := MAKEFLAGS= $(BIN)/python -m pytest
 TOGETHER := --no-print-directory --jobs --keep-going
@@ -19,7 +23,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures
+.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-13s %s\n", $$1, $$2 }'
@@ -58,17 +62,26 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
-test: lint imports optional bytecode ## Run the checks and the tests that any machine can run; with CI=true also those on a Kubernetes
-	@$(MAKE) $(TOGETHER) types test-without-nodes $(if $(CI),test-with-nodes)
-	@$(if $(CI),,echo "left out: the tests on a Kubernetes (make e2e), of examples with further packages (make examples), and those that take minutes each (make test-long)")
+test: $(VENV)/.dev bytecode ## Run the checks, the tests in one process, and one real job for each kind of process (three minutes)
+	@$(MAKE) $(TOGETHER) lint imports types test-fast
+	@echo "left out: tests that start processes (make test-all), need a Kubernetes (make e2e) or further packages (make examples), or take minutes (make test-long)"
 
-# The tests with nodes share one cluster, and mostly wait for it. So they run in one process, beside all others.
-test-with-nodes: programs
-	$(PYTEST) --quiet -m "e2e and not long"
+test-all: test ## Also run the tests with processes: faults, browsers, the docs' commands; with CI=true also those on a Kubernetes
+	@$(MAKE) --no-print-directory test-slow
 
-MARKS := not (examples$(if $(CI),, or apiserver))
-test-without-nodes: $(if $(CI),programs)
-	$(PYTEST) --quiet -m "$(MARKS) and not (e2e or long)" --numprocesses $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+test-fast:
+	$(PYTEST) --quiet -m "not (slow or apiserver or $(ELSEWHERE))" --numprocesses $(CORES) $(BY_FILE)
+
+test-slow: $(VENV)/.dev optional bytecode $(if $(CI),programs)
+	@$(MAKE) $(TOGETHER) test-without-nodes $(if $(CI),test-with-nodes)
+
+MARKS := slow $(if $(CI),or,and not) apiserver
+test-without-nodes:
+	$(PYTEST) --quiet -m "($(MARKS)) and not ($(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
+
+# The tests with nodes mostly wait for their cluster, so they run beside the others. Each process starts a cluster of its own.
+test-with-nodes:
+	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(CLUSTERS) $(BY_FILE)
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
 	$(BIN)/python -m pytest -m long --timeout 3600

@@ -13,10 +13,11 @@ import pytest
 from hypothesis import settings
 
 from fedcore.process.launcher import importing, limit_threads
+from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
 
 limit_threads(os.environ)  # idle threads of numerical libraries spin, on cores that other tests need
-pytest_plugins = ["tests.cluster.fixtures"]
+pytest_plugins = ["tests.cluster.fixtures", "support.tiers"]
 collect_ignore = [] if ON_LINUX else ["models/test_boosting.py"]  # its control, xgboost-cpu, is installed only on Linux
 
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
@@ -93,8 +94,11 @@ def _without_opacus():
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
-    """Print at the very end what was left out, and why."""
+    """Print at the very end which tests are close to their time limit, and what was left out."""
     yield
+    for report in terminalreporter.stats.get("passed", ()):
+        if report.duration > HANG_SECONDS / 5 and not report.keywords.keys() & {"long", "examples", "e2e"}:
+            terminalreporter.write_line(f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True)
     skipped = terminalreporter.stats.get("skipped", ())
     reasons = Counter(str(report.longrepr[2]).removeprefix("Skipped: ") for report in skipped if isinstance(report.longrepr, tuple))
     for reason, count in reasons.most_common():

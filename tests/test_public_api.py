@@ -126,6 +126,7 @@ def test_documentation_and_examples_import_only_public_names():
     assert imported - public == set()
 
 
+@pytest.mark.slow
 def test_public_modules_do_not_import_torch():
     code = f"import sys, {', '.join(PUBLIC_MODULES)}; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

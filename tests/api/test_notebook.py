@@ -5,14 +5,17 @@ import pytest
 from nbclient import NotebookClient
 
 from fedcore.spec.loading import load_job
+from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_notebook(tmp_path):
     notebook = nbformat.read(REPOSITORY / "examples/notebook.ipynb", as_version=4)
     assert not any(cell.get("outputs") for cell in notebook.cells)
-    NotebookClient(notebook, timeout=200, coalesce_streams=True, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    NotebookClient(notebook, timeout=HANG_SECONDS, coalesce_streams=True, resources={"metadata": {"path": str(tmp_path)}}).execute()
     live, said, rounds, accuracy, stopped, job = [output for cell in notebook.cells for output in cell.get("outputs", [])]
     assert "Round 6/6" in live.data["text/html"]
     assert said.text.startswith("✔ Succeeded: 6 rounds in ")

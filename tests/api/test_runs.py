@@ -10,6 +10,7 @@ import pytest
 from fedcore import Run, RunError, run
 from fedcore.report.run_directory import find_process
 from fedcore.spec.loading import load_job
+from support.limits import HANG_SECONDS
 from support.runs import assert_no_request_failed, wait_for_end
 
 TASK = """
@@ -58,7 +59,6 @@ def broken(context):
     raise ValueError("row 17")
 
 """
-LIMIT_SECONDS = 90
 
 
 @pytest.fixture
@@ -80,6 +80,7 @@ def script(tmp_path):
         assert_no_request_failed(run_dir)
 
 
+@pytest.mark.slow
 def test_a_run_and_what_it_returns(script, tmp_path):
     out, err = script("""
 run = fedcore.run(steps, workers=2, rounds=3, quorum=100, parameters={"step": 2}, report=False,
@@ -87,7 +88,7 @@ run = fedcore.run(steps, workers=2, rounds=3, quorum=100, parameters={"step": 2}
 print(run.rounds)
 print(run.weights["w"].tolist())
 print(run.job_yaml(image="example.com/steps:1"))
-""").communicate(timeout=LIMIT_SECONDS)
+""").communicate(timeout=HANG_SECONDS)
     assert err.split()[1] == "run_started"
     headline, head, *rounds, weights = [line for line in out.partition("# The workers")[0].splitlines() if not line.startswith("  ")]
     assert headline.startswith("✔ Succeeded: 3 rounds in ")
@@ -121,14 +122,16 @@ def test_the_weights_of_a_module(tmp_path):
     assert torch.equal(module.weight, saved.weight)
 
 
+@pytest.mark.slow
 def test_a_failure_is_raised_with_its_cause(script):
-    _, err = script("fedcore.run(broken, workers=2, rounds=1)").communicate(timeout=LIMIT_SECONDS)
+    _, err = script("fedcore.run(broken, workers=2, rounds=1)").communicate(timeout=HANG_SECONDS)
     message = err.partition("fedcore.api.errors.RunError: ")[2]
     assert message.startswith("✖ Failed: ")
     assert "ValueError at notebook_task.py:" in message
     assert ": row 17\n" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -143,11 +146,12 @@ def test_a_failure_is_raised_with_its_cause(script):
     ],
 )
 def test_an_invalid_job_leaves_nothing_behind(script, tmp_path, arguments, words):
-    _, err = script(f"fedcore.run({arguments})").communicate(timeout=LIMIT_SECONDS)
+    _, err = script(f"fedcore.run({arguments})").communicate(timeout=HANG_SECONDS)
     assert f"RunError: {words}" in err
     assert not list(tmp_path.glob("runs/*"))
 
 
+@pytest.mark.slow
 def test_the_version_is_imported_without_what_runs_jobs():
     code = "import sys; before = set(sys.modules); import fedcore; print(*sorted(set(sys.modules) - before))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "fedcore fedcore.version\n"
@@ -160,6 +164,7 @@ def test_a_task_object_is_refused_with_what_to_pass():
         run("fedcore.tasks.mnist:numpy_task", run_dir="/usr")
 
 
+@pytest.mark.slow
 def test_a_job_file_and_a_module_beside_it(script, tmp_path):
     (tmp_path / "project").mkdir()
     (tmp_path / "project/own_task.py").write_text(TASK)
@@ -169,16 +174,17 @@ kind: FederatedJob
 metadata: {name: own}
 spec: {rounds: 9, workers: {replicas: 2}, task: {entrypoint: "own_task:steps"}}
 """)
-    out, err = script('fedcore.run("project", rounds=1, report=False)').communicate(timeout=LIMIT_SECONDS)
+    out, err = script('fedcore.run("project", rounds=1, report=False)').communicate(timeout=HANG_SECONDS)
     assert out.startswith("✔ Succeeded: 1 round in "), err
 
 
+@pytest.mark.slow
 def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
     process = script('fedcore.run(steps, workers=2, rounds=1000, run_dir="run", report=False)')
     while "round_closed" not in process.stderr.readline():
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=LIMIT_SECONDS)
+    out, err = process.communicate(timeout=HANG_SECONDS)
     assert "Stopped run. " in out
     assert err.endswith("KeyboardInterrupt\n")
     stopped = Run(tmp_path / "run")
@@ -186,16 +192,17 @@ def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
     assert 0 < stopped.summary["rounds_completed"] < 1000
 
     changed = "def step_of(context):\n    return 2.0\n\n"
-    _, err = script(changed + 'fedcore.run(steps, workers=2, rounds=1000, run_dir="run")').communicate(timeout=LIMIT_SECONDS)
+    _, err = script(changed + 'fedcore.run(steps, workers=2, rounds=1000, run_dir="run")').communicate(timeout=HANG_SECONDS)
     assert "RunError: run contains a run whose task had different code" in err
     assert "2.0" not in (tmp_path / "run/notebook_task.py").read_text()
 
     out, err = script('print(fedcore.run(steps, workers=2, rounds=1000, run_dir="run", wait=False).run_dir.name)').communicate(
-        timeout=LIMIT_SECONDS
+        timeout=HANG_SECONDS
     )
     assert out == "run\n", err
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_meanwhile_and_ends_with_the_script(script, tmp_path):
     process = script("""
 run = fedcore.run(steps, workers=2, rounds=1000, wait=False)
@@ -206,5 +213,5 @@ input()
     assert phase == "Running"
     runner = find_process(tmp_path / run_dir)
     os.kill(process.pid, signal.SIGKILL)
-    wait_for_end(runner, LIMIT_SECONDS)
+    wait_for_end(runner, HANG_SECONDS)
     assert Run(run_dir).summary["reason"] == "Interrupted"

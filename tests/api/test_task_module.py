@@ -37,6 +37,7 @@ def call(task, folder):
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "result"),
     [
@@ -119,11 +120,13 @@ def test_a_task_brings_all_that_it_uses(execute, tmp_path, cells, result):
     assert call(namespace["task"], tmp_path) == result
 
 
+@pytest.mark.slow
 def test_a_partial_function(execute, tmp_path):
     namespace = execute("def add(n, x): return n + x")
     assert call(functools.partial(namespace["add"], 4), tmp_path) == "7"
 
 
+@pytest.mark.slow
 def test_a_script_and_a_task_from_a_module(execute, tmp_path):
     script = "N = 4\ndef task(x):\n    return x + N\n"
     namespace = execute(script)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench.table import render
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 
 pytestmark = pytest.mark.linux
@@ -18,12 +19,13 @@ pytestmark = pytest.mark.linux
 ROOT = Path(__file__).parents[2]
 
 
-def bench(*arguments, timeout=110):
+def bench(*arguments, timeout=HANG_SECONDS):
     done = subprocess.run([sys.executable, "-m", "bench", *map(str, arguments)], capture_output=True, text=True, cwd=ROOT, timeout=timeout)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [[], ["--tls"]], ids=["plain", "TLS"])
 def test_round(tls):
     found = bench("round", "--workers", 2, "--mb", 1, "--rounds", 3, "--repeats", 1, *tls)
@@ -54,6 +56,7 @@ def test_a_study_survives_random_faults():
     assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 3)
 
 
+@pytest.mark.slow
 def test_wire_needs_hardly_more_than_the_parameters():
     found = bench("wire", "--workers", 1, "--mb", 10)
     assert 1 <= found["up_ratio"] <= 1.01
@@ -72,6 +75,7 @@ def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(opt
     assert (found["control"]["requests"], found["control"]["link_ratio"]) == (2, pytest.approx(1, abs=0.001))
 
 
+@pytest.mark.slow
 def test_memory_costs_two_models():
     found = bench("memory", "--workers", 2, 17, "--mb", 20)
     assert [row["workers"] for row in found["rows"]] == [2, 17]
@@ -80,6 +84,7 @@ def test_memory_costs_two_models():
         assert row["below_bound_mb"] > 0
 
 
+@pytest.mark.slow
 def test_scale_costs_no_thread_per_worker():
     found = bench("scale", "--workers", 150, "--rounds", 1, "--repeats", 1)
     assert found["threads"] < 30
@@ -87,6 +92,7 @@ def test_scale_costs_no_thread_per_worker():
     assert found["cost_ratio"] > 0
 
 
+@pytest.mark.slow
 def test_masks_cost_few_bytes():
     found = bench("masks", "--mb", 1, "--repeats", 1)
     assert found["fixed32"]["masks_s"] > 0

@@ -12,7 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))
@@ -64,7 +67,6 @@ def test_deadline_policy_lands_workers_of_unequal_speed_together():
 
 @pytest.mark.long
 @pytest.mark.torch
-@pytest.mark.timeout(600)
 def test_the_main_job_and_a_script_of_its_own_agree(tmp_path):
     run_dir = tmp_path / "run"
     command = [FEDCORE, "run", str(ROOT / "examples" / "mnist.yaml"), "--run-dir", str(run_dir), "--json", "-q"]
@@ -73,7 +75,7 @@ def test_the_main_job_and_a_script_of_its_own_agree(tmp_path):
     accuracy = json.loads(done.stdout)["metrics"]["accuracy"]
     assert accuracy >= 0.97
     script = subprocess.run(
-        [sys.executable, str(ROOT / "examples" / "evaluate.py"), str(run_dir)], capture_output=True, text=True, timeout=100
+        [sys.executable, str(ROOT / "examples" / "evaluate.py"), str(run_dir)], capture_output=True, text=True, timeout=HANG_SECONDS
     )
     assert script.returncode == 0, script.stderr
     assert f"{accuracy:.4f}" in script.stdout or f"{accuracy:.2%}" in script.stdout, script.stdout
@@ -93,7 +95,6 @@ def test_the_numpy_job_needs_no_torch(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.torch
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("model", "parameters"), [("mlp", 669_706), ("resnet18", 11_181_642)])
 def test_a_private_step_runs_beside_opacus(model, parameters):
     result = bench("private-step", "--model", model, "--repeats", "1", "--steps", "1")

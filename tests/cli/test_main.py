@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from fedcore import __version__
 from fedcore.cli.main import app
+from support.limits import HANG_SECONDS
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -47,6 +48,7 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
     assert result.stdout == ""
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy():
     code = "import sys; from fedcore.cli.main import app; print([m for m in ('numpy', 'pydantic', 'yaml', 'torch') if m in sys.modules])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
@@ -58,12 +60,13 @@ def test_init_is_handed_name_and_folder(invoke, tmp_path):
     assert (tmp_path / "mine" / "job.yaml").is_file()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "module", ["fedcore.cli.main", "fedcore.cli.run", "fedcore.local.runner", "fedcore.coordinator.main", "fedcore.cli.fedjob.main"]
 )
 def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
     code = f"import sys, {module}; print(sorted({{'jinja2', 'matplotlib'}} & sys.modules.keys()))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.stdout == "[]\n", done.stderr
 
 
@@ -92,6 +95,7 @@ def test_mistyped_commands_are_answered_with_the_right_one(invoke, arguments, hi
     assert hint in result.output
 
 
+@pytest.mark.slow
 def test_a_folder_means_its_job_file(invoke, tmp_path):
     (tmp_path / "job.yaml").write_bytes((REPOSITORY / "examples/numpy.yaml").read_bytes())
     assert invoke("validate", str(tmp_path)).exit_code == 0

@@ -14,6 +14,7 @@ from fedcore.cli.site import app
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import read_policy
 from fedcore.spec.loading import load_job
+from support.limits import HANG_SECONDS
 
 KEY = Challenger("a key for this test, and for no other").public
 POLICY = f"""\
@@ -90,7 +91,9 @@ def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
     assert f'--key {tmp_path}/hospital-a.key --policy {tmp_path}/site.yaml --state-dir "{tmp_path}/state of 100%%"' in said
     if program := shutil.which("systemd-analyze"):
         (tmp_path / "fedcore-site.service").write_text(said)
-        checked = subprocess.run([program, "verify", tmp_path / "fedcore-site.service"], capture_output=True, text=True, timeout=60)
+        checked = subprocess.run(
+            [program, "verify", tmp_path / "fedcore-site.service"], capture_output=True, text=True, timeout=HANG_SECONDS
+        )
         assert (checked.returncode, "fedcore-site.service" in checked.stderr) == (0, False), checked.stderr
 
 

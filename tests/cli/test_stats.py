@@ -15,6 +15,7 @@ from fedcore.tasks.statistics.summary import summarize
 from fedcore.tasks.task import StatisticsPolicy
 from support import warm
 from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator, until
+from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
 JOB = (REPOSITORY / "examples/statistics.yaml").read_text()
@@ -73,11 +74,11 @@ def job(tmp_path):
         for site in sites:
             site.terminate()
         for site in sites:
-            site.wait(timeout=60)
+            site.wait(timeout=HANG_SECONDS)
         stop_coordinator(coordinator)
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_release(job, fedcore, tmp_path):
     tables = [stays(index, 60 + 20 * index) for index in range(3)]
     for index, table in enumerate(tables):
@@ -96,7 +97,7 @@ def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_rel
     assert not coordinator.events("round_closed")
     approved = fedcore("site", "release", "--state-dir", "site-0/site", "--yes")
     assert (approved.exit_code, "180 records of 60 people" in approved.output) == (0, True), approved.output
-    assert coordinator.process.wait(timeout=200) == 0
+    assert coordinator.process.wait(timeout=HANG_SECONDS) == 0
 
     shown = fedcore("stats", coordinator.run_dir, "--schema", "schema.json")
     assert shown.output.startswith("720 records of 240 people at 3 sites\n"), shown.output

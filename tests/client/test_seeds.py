@@ -35,6 +35,7 @@ def test_a_site_mixes_a_lasting_secret_into_its_seeds(tmp_path):
     assert first == restarted != other
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_pytorch_is_seeded_if_the_task_imports_it_late():
     code = """

@@ -7,6 +7,8 @@ from safetensors.numpy import save
 
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
 
+pytestmark = pytest.mark.slow
+
 BODY = save(model())
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from support.coordinator import JOB, start_coordinator, stop_coordinator, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def ask(tmp_path):

@@ -118,6 +118,7 @@ def test_job_file_that_is_not_there_is_refused(refused, tmp_path):
     assert "nowhere.json" in refused(job=tmp_path / "nowhere.json")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "said"),
     [
@@ -209,6 +210,7 @@ def test_certificate_that_cannot_be_used_is_refused_before_anything_is_made(refu
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_certificate_is_renewed_while_a_job_runs(start, tmp_path):
     files = certificate_files(tmp_path / "tls")
     coordinator = start(files=files)
@@ -227,6 +229,7 @@ def test_certificate_is_renewed_while_a_job_runs(start, tmp_path):
     assert worker.task()["kind"] == "init"
 
 
+@pytest.mark.slow
 def test_refused_start_can_be_tried_again(refused, tmp_path, start):
     refused(job(initial=tmp_path / "first.safetensors"))
     (tmp_path / "first.safetensors").write_bytes(save(model(values=10)))
@@ -235,6 +238,7 @@ def test_refused_start_can_be_tried_again(refused, tmp_path, start):
     assert len(coordinator.events("run_started")) == 1
 
 
+@pytest.mark.slow
 def test_first_weights_in_half_precision_become_float32(start, tmp_path):
     values = np.linspace(-2, 2, 300_000).astype(np.float16)
     (tmp_path / "first.safetensors").write_bytes(save({"half": values, "step": np.array(3)}, metadata={"format": "pt"}))
@@ -245,6 +249,7 @@ def test_first_weights_in_half_precision_become_float32(start, tmp_path):
     assert (first["half"] == values).all()
 
 
+@pytest.mark.slow
 def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
     given = {"a": np.arange(300_000, dtype=np.float32), "b": np.array(3), "c": np.ones(2, np.float32)}
     (tmp_path / "first.safetensors").write_bytes(save(given))
@@ -263,6 +268,7 @@ def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
         assert worker.deliver(version + 1, task["base"]["id"], save(given)) == "accepted"
 
 
+@pytest.mark.slow
 def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
     coordinator = start_coordinator(tmp_path, job())
     try:
@@ -273,6 +279,7 @@ def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
     assert f"the worker has FedCore 9.0, the coordinator {build_version()}" in refused.value.faultString
 
 
+@pytest.mark.slow
 def test_census_of_the_largest_simulation_fits_into_a_registration(tmp_path):
     simulation = "  simulation: {clients: 100000}\n  aggregation: {maxShare: 0.5}\n"
     coordinator = start_coordinator(tmp_path, job() + simulation)
@@ -286,6 +293,7 @@ def test_census_of_the_largest_simulation_fits_into_a_registration(tmp_path):
 # -- a whole job ------------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refused, monkeypatch):
     """One worker that is a stock XML-RPC client; weights ride inline in round 1, and by HTTP afterwards."""
     monkeypatch.setenv("FEDCORE_TERMINATION_FILE", str(tmp_path / "end.json"))
@@ -354,6 +362,7 @@ def first_round(coordinator):
     return worker, task
 
 
+@pytest.mark.slow
 def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -380,6 +389,7 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     assert resumed.process.wait(20) == 0
 
 
+@pytest.mark.slow
 def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
     text = job(rounds=4) + "  aggregation: {algorithm: fedavgm}\n"
     models = []
@@ -414,6 +424,7 @@ def reported(base, sum64="", samples=100, **more):
     return [("Fedcore-Report", json.dumps(said)), *([("Fedcore-Sum64", sum64)] if sum64 else [])]
 
 
+@pytest.mark.slow
 def test_upload_that_brings_its_report_is_counted_once(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -427,6 +438,7 @@ def test_upload_that_brings_its_report_is_counted_once(start):
     assert [(event["samples"], event["train_s"]) for event in counted] == [(100, 0.5)]
 
 
+@pytest.mark.slow
 def test_status_tells_a_worker_counts_only(start):
     """With two workers, a sum of samples and its own number would tell each the other's update."""
     coordinator = start(rounds=2, replicas=5)
@@ -446,6 +458,7 @@ def test_status_tells_a_worker_counts_only(start):
     assert coordinator.run_dir.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.slow
 def test_upload_whose_report_is_refused_is_not_counted(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -475,6 +488,7 @@ def test_upload_whose_report_is_refused_is_not_counted(start):
     until(lambda: any(event["metrics"] == {metric: 0.5} for event in coordinator.events("update")))
 
 
+@pytest.mark.slow
 def test_deadline_of_the_run_does_not_count_the_time_that_it_lay_interrupted(start):
     coordinator = start(active=60)
     _, task = first_round(coordinator)
@@ -491,6 +505,7 @@ def closed(coordinator):
     return [(event["round"], event["resume"], event["outcome"]) for event in coordinator.events("round_closed")]
 
 
+@pytest.mark.slow
 def test_log_that_a_crash_cut_behind_a_durable_version_is_completed_once(start):
     coordinator = start()
     first_round(coordinator)
@@ -548,6 +563,7 @@ def late_first_weights(coordinator, maker, body):
         yield end
 
 
+@pytest.mark.slow
 def test_body_of_the_first_weights_counts_for_no_round(start):
     """Round 0 takes any layout: what was checked for it must not come into a sum by another name."""
     coordinator = start(replicas=2, percent=50)
@@ -564,6 +580,7 @@ def test_body_of_the_first_weights_counts_for_no_round(start):
     assert maker.task()["round"] == 2
 
 
+@pytest.mark.slow
 def test_refused_body_of_first_weights_that_nobody_wants_any_more_ends_nothing(start):
     coordinator = start(replicas=1)
     maker = Worker(coordinator, 0).register()
@@ -579,6 +596,7 @@ def test_refused_body_of_first_weights_that_nobody_wants_any_more_ends_nothing(s
 # -- the job file while it runs ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_path):
     coordinator = start(rounds=2, replicas=2)
     worker = Worker(coordinator, 0).register()

@@ -10,6 +10,8 @@ from fedcore.protocol.messages import MAX_ATTACHED_BYTES
 from fedcore.transport.http import HttpClient
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_worker_whose_next_round_is_open_need_not_ask_for_it(tmp_path):
     coordinator = start_coordinator(tmp_path, JOB.replace("percent: 100", "percent: 50, graceSeconds: 0, lateRounds: 1"))

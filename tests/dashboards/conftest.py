@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from support.eventful import JOB, LIMIT_SECONDS, NAME, run_eventfully
+from support.eventful import JOB, NAME, run_eventfully
+from support.limits import HANG_SECONDS
 from support.prometheus import serve
 from support.rules import RULES
 from support.runs import Runs, hold, release
@@ -59,9 +60,9 @@ def watched(server, brief_start, tmp_path_factory):
 def brief(server, brief_start):
     """The brief job, seen to its end."""
     runs, process, start = brief_start
-    server[0].wait_for("a scrape of it", lambda prometheus: prometheus.query(f'fedcore_phase{{federatedjob="{BRIEF}"}}'), LIMIT_SECONDS)
+    server[0].wait_for("a scrape of it", lambda prometheus: prometheus.query(f'fedcore_phase{{federatedjob="{BRIEF}"}}'), HANG_SECONDS)
     release(runs.folder)
-    run = runs.finish(process, LIMIT_SECONDS)
+    run = runs.finish(process, HANG_SECONDS)
     assert run.exit_code == 0, run.stderr
     wait_for_the_end(server[0], BRIEF)
     return Watched(server[0], run, BRIEF, start, time.time())

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from urllib.parse import urlencode
 
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.dashboards.bundle import MissingError, bundle
 from tests.dashboards.queries import load
 
-_LIMIT_SECONDS = 100
 _VIRTUAL_MILLISECONDS = 20_000
 """Time as the page sees it, which stands still while answers are awaited: until then all has been drawn."""
 _WIDTH, _ROW, _HEADER = 1600, 32, 44
@@ -82,7 +82,7 @@ def draw(uid, prometheus, picture, *, theme="dark", span_seconds=600, end=None, 
             *(f"--user-data-dir={work}/profile", f"--window-size={_WIDTH},{height}", f"--virtual-time-budget={_VIRTUAL_MILLISECONDS}"),
             *(f"--screenshot={picture}", "--dump-dom", f"{address}/index.html?{urlencode(asked)}"),
         ]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_LIMIT_SECONDS)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
     title = re.search("<title>(.*?)</title>", done.stdout)
     assert title, f"chromium ended with {done.returncode} and no page:\n{done.stderr[-2000:]}"
     assert title[1].startswith("{"), f"the page says {title[1]!r}: it was not done in time"

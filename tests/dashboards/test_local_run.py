@@ -13,6 +13,8 @@ from support.rules import RECORDS
 from support.watched import NAMESPACE
 from tests.dashboards.queries import Source, queries, shipped, values
 
+pytestmark = pytest.mark.slow
+
 BOARDS = {uid: board for uid, board in shipped().items() if uid != "fedcore-overview"}
 """The overview needs an operator: the cluster's tests ask for it."""
 MAY_BE_ZERO = {

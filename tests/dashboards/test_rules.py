@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 from support.promql import check
 from support.rules import ALERTS, ALL, RECORDS, RULES, SERIES
@@ -19,15 +20,17 @@ HEADINGS = ["Meaning", "Impact", "What to check", "What to do"]
 
 
 def promtool(*arguments):
-    return subprocess.run([program("promtool"), *map(str, arguments)], capture_output=True, text=True, timeout=60)
+    return subprocess.run([program("promtool"), *map(str, arguments)], capture_output=True, text=True, timeout=HANG_SECONDS)
 
 
+@pytest.mark.slow
 def test_prometheus_reads_the_rules():
     done = promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
     assert done.returncode == 0, done.stderr
     assert f"{len(ALL)} rules found" in done.stdout
 
 
+@pytest.mark.slow
 def test_each_alert_fires_at_its_threshold_and_clears_with_the_text_expected():
     done = promtool("test", "rules", HISTORIES)
     assert done.returncode == 0, done.stderr
@@ -122,6 +125,7 @@ def test_expressions_to_paste_ask_for_what_is_exported(path):
         assert check(expression, SERIES).problems == [], expression
 
 
+@pytest.mark.slow
 def test_the_scrape_file_for_one_machine_is_read_and_labels_its_targets():
     path = ROOT / "examples/monitoring/prometheus.yaml"
     done = promtool("check", "config", path)

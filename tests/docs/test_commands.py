@@ -85,12 +85,14 @@ def sessions(request, tmp_path_factory):
         pool.shutdown(cancel_futures=True)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * SECONDS + 60)
 @pytest.mark.parametrize("page", COMMANDS, ids=str)
 def test_commands_run(page, sessions):
     check_session(page.path, sessions[page.path].result())
 
 
+@pytest.mark.slow
 def test_commands_of_a_new_project_are_commands(tmp_path):
     """The README that ``fedcore init`` writes, in the project, rehearsed: docs/your-model.md runs it."""
     assert init("my-project", tmp_path) == 0
@@ -149,6 +151,7 @@ def test_commands_in_running_text_exist(page):
                 check_mention(command, words[len(start) :], text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["numpy", "run"])
 def test_make_installs_what_the_report_needs(target, tmp_path):
     command = ["make", "--dry-run", target, f"VENV={tmp_path / 'venv'}"]

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from tests.docs.pages import pages
 from tests.docs.session import SHELL, run
 
@@ -40,7 +41,7 @@ def known(apiserver):
     def known(program, *words):
         key = (program, *words)
         if key not in cache:
-            said = subprocess.run([paths[program], *words], capture_output=True, text=True, timeout=60)
+            said = subprocess.run([paths[program], *words], capture_output=True, text=True, timeout=HANG_SECONDS)
             assert said.returncode == 0, key
             cache[key] = set(re.findall(r"(?<![\w-])--?[a-z][\w-]*", said.stdout))
         return cache[key]

@@ -11,8 +11,11 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 from tests.cluster.places import REPOSITORY
+
+pytestmark = pytest.mark.slow
 
 LOADED_RELATIONS = {"stylesheet", "icon", "preload", "modulepreload", "prefetch", "preconnect", "dns-prefetch", "manifest"}
 
@@ -22,7 +25,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(folder)]
     environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
-    done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=110)
+    done = subprocess.run(command, cwd=REPOSITORY, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     assert "WARNING" not in done.stderr
     return folder
@@ -117,6 +120,6 @@ def test_the_search_works_from_the_disk_without_a_network(site, tmp_path):
     flags = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}", "--host-resolver-rules=MAP * ~NOTFOUND"]
     address = f"{Path(site, 'concepts.html').as_uri()}?q=lossGracePeriodSeconds"
     command = [browser, *flags, "--virtual-time-budget=20000", "--dump-dom", address]
-    shown = subprocess.run(command, capture_output=True, text=True, timeout=100).stdout
+    shown = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS).stdout
     results = re.findall(r'<a href="([^"]+)" class="md-search-result__link"', shown)
     assert any(urlsplit(one).path.endswith("concepts.html") for one in results), shown[-2000:]

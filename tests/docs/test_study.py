@@ -14,6 +14,7 @@ import pytest
 
 from fedcore.local.ports import reserve
 from support.coordinator import FEDCORE, until
+from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.e2e.figures import record_figure
@@ -86,7 +87,7 @@ def test_the_commands_lead_to_a_model_once_all_sites_have_the_same_code(tmp_path
         assert "worker_started" not in said("hospital-c")
         odd.write_text(right)
 
-        assert hub.wait(timeout=250) == 0, said("organizer")
+        assert hub.wait(timeout=HANG_SECONDS) == 0, said("organizer")
         until(lambda: all(list(tmp_path.glob(f"{site}/site/*/report.json")) for site in SITES))
     finally:
         reserved.release()

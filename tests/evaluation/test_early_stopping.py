@@ -56,6 +56,7 @@ def test_the_same_round_and_the_same_bytes(reason, secure, seeds, tmp_path):
     assert restarts >= 2 * len(seeds)
 
 
+@pytest.mark.slow
 def test_real_processes_keep_the_best_model(tmp_path):
     shutil.copy(Path(scored_task.__file__), tmp_path)
     spec = JOB | STOPS["NoImprovement"]

@@ -18,7 +18,10 @@ import pytest
 from safetensors.numpy import load_file, save
 
 from support import warm
+from support.limits import HANG_SECONDS
 from support.programs import leave_out, program
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))
@@ -40,7 +43,10 @@ spec:
 @pytest.fixture
 def ruby():
     found = program("ruby")
-    if subprocess.run([found, "-e", 'require "xmlrpc/client"'], stderr=subprocess.DEVNULL, timeout=60, check=False).returncode != 0:
+    if (
+        subprocess.run([found, "-e", 'require "xmlrpc/client"'], stderr=subprocess.DEVNULL, timeout=HANG_SECONDS, check=False).returncode
+        != 0
+    ):
         leave_out("ruby has no xmlrpc/client")
     return found
 
@@ -78,14 +84,14 @@ class Observed:
             self._over = True
             self._changed.notify_all()
 
-    def seen(self, text, timeout=60.0):
+    def seen(self, text, timeout=HANG_SECONDS):
         with self._changed:
             self._changed.wait_for(lambda: self._over or any(text in line for line in self.lines), timeout)
             matching = [line for line in self.lines if text in line]
         assert matching, "".join(self.lines)
         return matching[0]
 
-    def wait(self, timeout=90.0):
+    def wait(self, timeout=HANG_SECONDS):
         code = self.process.wait(timeout)
         self._reader.join(10)
         return code
@@ -115,7 +121,9 @@ def train_together(ruby, spawn, tmp_path, replicas=2, more="", per_round=1000):
     )
     tokens = [tmp_path / f"worker-{index}.token" for index in range(replicas)]
     for index, token in enumerate(tokens):
-        token.write_text(warm.run([FEDCORE, "token", key, str(index)], stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout)
+        token.write_text(
+            warm.run([FEDCORE, "token", key, str(index)], stdout=subprocess.PIPE, text=True, timeout=HANG_SECONDS, check=True).stdout
+        )
     ports = ("--host", "127.0.0.1", "--port", "0", "--metrics-port", "0")
     coordinator = spawn(FEDCORE, "coordinator", "--job", str(job), "--run-dir", str(run_dir), "--token-key", str(key), *ports)
     listening = coordinator.seen("listening ")

@@ -10,6 +10,7 @@ import pytest
 
 from fedcore.tasks import Context, Work
 from support import warm
+from support.limits import HANG_SECONDS
 
 EXAMPLE = Path(__file__).parents[2] / "examples/mcmahan"
 
@@ -39,7 +40,7 @@ def test_shards_need_more_rounds_than_iid_data(tmp_path):
     grid = ["--grid", "spec.task.parameters.partition=iid,shards(2)", "--seeds", "1"]
     smaller = ["--set", "spec.task.parameters.dataset=shipped", "--set", "spec.evaluation.target=0.85"]
     command = [sys.executable, "-m", "fedcore.cli.main", "sweep", EXAMPLE, "--simulate", "--json", *grid, *smaller]
-    done = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
+    done = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     iid, shards = json.loads(done.stdout)["settings"]
     assert min(iid["best_test_accuracy_mean"], shards["best_test_accuracy_mean"]) >= 0.85

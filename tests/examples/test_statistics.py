@@ -3,9 +3,12 @@
 import json
 
 import numpy as np
+import pytest
 from safetensors.numpy import load_file
 
 from fedcore.tasks import Context
+
+pytestmark = pytest.mark.slow
 
 
 def test_totals_and_results_are_those_of_pooled_data(run_template, load_template):

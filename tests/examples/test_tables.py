@@ -8,6 +8,7 @@ from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context
 
 
+@pytest.mark.slow
 def test_rows_mean_the_same_at_all_sites_and_the_model_is_that_of_the_pooled_rows(run_template, load_template):
     model = load_file(run_template("tables") / "model.safetensors")["coefficients"]
     module = load_template("tables")

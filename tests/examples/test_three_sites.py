@@ -13,6 +13,8 @@ from fedcore.tensors.weights_file import WeightsFile
 from support import warm
 from tests.examples.conftest import TEMPLATES
 
+pytestmark = pytest.mark.slow
+
 JOBS = {path.parent.name: yaml.safe_load(path.read_text())["spec"] for path in sorted(TEMPLATES.glob("*/job.yaml"))}
 ADDITIVE = [name for name, spec in JOBS.items() if name not in {"median", "lora"} and "workersPerRound" not in spec.get("quorum", {})]
 """A median needs each update. A job that samples its workers needs more sites than three. test_lora.py has the sites of lora."""

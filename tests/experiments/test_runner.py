@@ -11,9 +11,11 @@ import sys
 import psutil
 import pytest
 
+from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
-LIMIT_SECONDS = 100
+pytestmark = pytest.mark.slow
+
 QUICK = """\
 import os
 import signal
@@ -60,7 +62,7 @@ class Started:
         )  # fmt: skip
 
     def finish(self):
-        out, err = self.process.communicate(timeout=LIMIT_SECONDS)
+        out, err = self.process.communicate(timeout=HANG_SECONDS)
         return self.process.returncode, out, err
 
     @property

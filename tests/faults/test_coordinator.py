@@ -9,6 +9,8 @@ import pytest
 
 from support.runs import children, wait_for_file
 
+pytestmark = pytest.mark.slow
+
 LARGE = {"spec.rounds": 8, "spec.task.parameters.seconds": 0.5, "spec.task.parameters.values": 2000000}
 """8 MB: writing a version takes a while."""
 
@@ -34,7 +36,6 @@ def test_killed_at_a_random_instant(runs, undisturbed):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_ten_runs_each_killed_at_another_instant_of_round_4(runs):
     reference = runs.run(LARGE, run_dir=runs.folder / "reference")
     assert reference.exit_code == 0, reference.stderr

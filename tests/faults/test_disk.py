@@ -12,8 +12,10 @@ from contextlib import suppress
 import pytest
 import xxhash
 
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
-from support.runs import LIMIT_SECONDS
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -122,6 +124,6 @@ def test_a_full_spool_only_makes_uploads_wait(runs, disk):
 
 
 def wait_for_text(path, text):
-    deadline = time.monotonic() + LIMIT_SECONDS
+    deadline = time.monotonic() + HANG_SECONDS
     while not path.exists() or text not in path.read_text():
         assert time.monotonic() < deadline, f"no {text!r} in {path}"

@@ -12,6 +12,8 @@ from fedcore.report.summary import describe_caveats
 from support.runs import TASK, Runs, children, wait_for_file
 from support.sum_faults_task import FAULTS
 
+pytestmark = pytest.mark.slow
+
 PLAIN = {"spec.rounds": 4, "spec.workers.replicas": 4}
 MASKED = PLAIN | {"spec.security.secureAggregation.mode": "required"}
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 
+import pytest
+
 from support.scraped import scrape_until
+
+pytestmark = pytest.mark.slow
 
 
 def counted(seen, name, label):

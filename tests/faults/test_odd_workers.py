@@ -8,6 +8,8 @@ from fedcore.report.history import RunHistoryBuilder
 from fedcore.report.run_directory import EVENTS, read_events
 from fedcore.report.run_page import run_page
 
+pytestmark = pytest.mark.slow
+
 ODD = {"spec.task.entrypoint": "drift_task:Contrary", "spec.rounds": 2}
 
 

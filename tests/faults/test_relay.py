@@ -11,6 +11,7 @@ import safetensors.numpy
 
 from support import warm
 from support.coordinator import FEDCORE, JOB, Coordinator, Worker, start_coordinator, stop_coordinator, token_of, until
+from support.limits import HANG_SECONDS
 from support.tls import certificate_files
 
 
@@ -42,7 +43,7 @@ class Plant:
         return self.relays[-1]
 
     def result(self):
-        assert self.coordinator.process.wait(timeout=60) == 0
+        assert self.coordinator.process.wait(timeout=HANG_SECONDS) == 0
         return safetensors.numpy.load_file(self.coordinator.run_dir / "model.safetensors")["w"]
 
     def samples(self):
@@ -84,6 +85,7 @@ def weights(value):
     return safetensors.numpy.save({"w": np.full(2, value, np.float32)})
 
 
+@pytest.mark.smoke
 def test_devices_count_as_if_they_were_workers_of_a_masked_job(plant):
     job = plant(3, "  security: {secureAggregation: {mode: required}}\n")
     files = certificate_files(job.folder / "tls")
@@ -98,6 +100,7 @@ def test_devices_count_as_if_they_were_workers_of_a_masked_job(plant):
     assert [process.wait(timeout=30) for process in job.processes] == [0] * 5
 
 
+@pytest.mark.slow
 def test_a_device_that_comes_late_and_a_relay_that_is_killed(plant):
     job, patient = plant(1), ("--quorum-percent", 50, "--grace-seconds", 60)
     relay = job.relay(2, *patient)
@@ -123,6 +126,7 @@ def test_a_device_that_comes_late_and_a_relay_that_is_killed(plant):
     assert [one["reason"] for one in job.coordinator.events("finish_failed")] == ["failed on devices; see the relay's log"]
 
 
+@pytest.mark.slow
 def test_a_round_that_closes_without_the_relay_is_forgotten(plant):
     job = plant(2, quorum="percent: 50, graceSeconds: 0")
     relay = job.relay(2, "--max-norm", 50)
@@ -138,6 +142,7 @@ def test_a_round_that_closes_without_the_relay_is_forgotten(plant):
     assert job.result().tolist() == [3, 3]
 
 
+@pytest.mark.slow
 def test_a_device_cannot_download_the_mean(plant):
     job = plant(2)
     device = Worker(job.relay(1), 0).register()
@@ -149,6 +154,7 @@ def test_a_device_cannot_download_the_mean(plant):
     assert [device.coordinator.raw(asking % version) for version in (0, 1)] == [200, 404]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "exit_code", "told"),
     [("", 1, "its devices have failed: StartupDeadlineExceeded"), ("  privacy: {epsilon: 3}\n", 2, "or differential privacy")],

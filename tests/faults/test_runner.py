@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from support.runs import children, wait_for_end
+
+pytestmark = pytest.mark.slow
 
 
 def assert_goes_on(runs, fields, reference, stopped_at):

@@ -25,6 +25,7 @@ from fedcore.sites.runner import SiteSettings, _HubWatcher
 from support import warm
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.tls import certificate_files
 
 SUPPORT = Path(__file__).parents[1] / "support"
@@ -84,7 +85,7 @@ def study(tmp_path):
             self.public = Challenger(KEY).public
 
         def fedcore(self, *words):
-            return warm.run([FEDCORE, *words], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
+            return warm.run([FEDCORE, *words], cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS, check=True)
 
         def worker(self, site, index, *more, key=None):
             identity = ["--site", site, "--site-key", f"{key or site}.key", "--coordinator-key", self.public]
@@ -139,23 +140,26 @@ def study(tmp_path):
     stop_coordinator(made.coordinator)
 
 
+@pytest.mark.slow
 def test_nobody_else_gets_the_slot_of_a_site(study):
     stranger = study.worker("bank", 1, key="hospital")
-    assert stranger.wait(timeout=60) == 2
+    assert stranger.wait(timeout=HANG_SECONDS) == 2
     assert "the job does not let bank take part as worker 1" in stranger.stderr.read()
     with pytest.raises(xmlrpc.client.Fault, match="the token is wrong"):
         Worker(study.coordinator, 0).register()  # with a token that the organizer's key gives
 
 
+@pytest.mark.slow
 def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
     study.worker("hospital", 0)
     until(lambda: study.coordinator.events("worker_registered"))
     second = study.worker("hospital", 0)
-    assert second.wait(timeout=60) == 2
+    assert second.wait(timeout=HANG_SECONDS) == 2
     assert "another live process" in second.stderr.read()
     until(lambda: any("registration_refused" in line and "worker-0" in line for line in study.coordinator.log))
 
 
+@pytest.mark.slow
 def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it(study, tmp_path):
     job = study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000")
     (tmp_path / "job.yaml").write_text(job)
@@ -163,35 +167,38 @@ def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it
     hospital, _bank = study.worker("hospital", 0), study.worker("bank", 1)
     until(lambda: any(one["accepted"] == 2 for one in study.coordinator.events("round_closed")))
     (tmp_path / "job.yaml").write_text(job.replace('indexes: "0"', 'indexes: "0"\n        suspended: true'))
-    assert hospital.wait(timeout=60) == 2
+    assert hospital.wait(timeout=HANG_SECONDS) == 2
     assert "the site may be suspended" in hospital.stderr.read()
     assert study.coordinator.events("worker_left")[0]["reason"] == SITE_REMOVED
     until(lambda: study.coordinator.events("round_closed")[-1]["accepted"] == 1)
 
 
+@pytest.mark.slow
 def test_a_site_does_not_talk_to_another_coordinator(study):
     study.public = study.fedcore("site", "coordinator", "other.key").stdout.strip()
     assert KEY not in study.public
     worker = study.worker("hospital", 0)
-    assert worker.wait(timeout=60) == 2
+    assert worker.wait(timeout=HANG_SECONDS) == 2
     assert "does not have the key ed25519:" in worker.stderr.read()
 
 
+@pytest.mark.slow
 def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
     (tmp_path / "policy.yaml").write_text(POLICY.format(approval="once", epochs=0.5, metrics=""))
     worker, _bank = study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study"), study.worker("bank", 1)
-    assert worker.wait(timeout=60) == 2
+    assert worker.wait(timeout=HANG_SECONDS) == 2
     assert "1 epochs in one round, at most 0.5 are allowed" in worker.stderr.read()
     assert read_json_lines(tmp_path / "audit.jsonl")[-1]["event"] == "refused"
     assert "epochs" not in study.coordinator.events("worker_left")[0]["reason"]
 
 
+@pytest.mark.slow
 def test_two_organisations_train_one_model_and_the_audit_log_names_the_weights_that_left(study, tmp_path):
     assert study.fedcore("site", "coordinator", "token.key").stdout.strip() == study.public
     (tmp_path / "policy.yaml").write_text(POLICY.format(approval="once", epochs=1, metrics=""))
     workers = [study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study"), study.worker("bank", 1)]
-    assert [worker.wait(timeout=60) for worker in workers] == [0, 0]
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert [worker.wait(timeout=HANG_SECONDS) for worker in workers] == [0, 0]
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert json.loads((tmp_path / "run/summary.json").read_text())["phase"] == "Succeeded"
     sent = [line for line in read_json_lines(tmp_path / "audit.jsonl") if "sha256" in line]
     assert {line["round"] for line in sent} >= {1, 2, 3}
@@ -205,11 +212,12 @@ def audit(tmp_path, event):
     return [line for line in read_json_lines(tmp_path / "hospital.jsonl") if line["event"] == event]
 
 
+@pytest.mark.slow
 def test_sites_find_their_job_and_keep_its_model_also_with_a_clock_that_is_ten_minutes_wrong(study, tmp_path):
     (tmp_path / "clock").mkdir()
     (tmp_path / "clock/sitecustomize.py").write_text("import time\nright = time.time\ntime.time = lambda: right() - 600\n")
     sites = [study.site("hospital", python_path=str(tmp_path / "clock")), study.site("bank")]
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert len(study.coordinator.events("round_closed")) == 3
     until(lambda: [study.offered(name)["state"] for name in ("hospital", "bank")] == ["ended", "ended"])
     for index, name in enumerate(("hospital", "bank")):
@@ -223,9 +231,10 @@ def test_sites_find_their_job_and_keep_its_model_also_with_a_clock_that_is_ten_m
     for site in sites:
         assert site.poll() is None, "it waits for the next job"
         site.send_signal(signal.SIGTERM)
-        assert site.wait(timeout=60) == 0
+        assert site.wait(timeout=HANG_SECONDS) == 0
 
 
+@pytest.mark.slow
 def test_sites_take_part_again_when_a_failed_strategy_is_corrected(study, tmp_path, monkeypatch):
     source = (SUPPORT / "momentum_strategy.py").read_text()
     (tmp_path / "momentum_strategy.py").write_text(source.replace('state["steps"] += 1', 'state["steps"] += 1 // (1 - state["steps"])'))
@@ -234,15 +243,16 @@ def test_sites_take_part_again_when_a_failed_strategy_is_corrected(study, tmp_pa
     study.restart(job, resume=False)
     study.site("hospital")
     study.site("bank")
-    assert study.coordinator.process.wait(timeout=60) == 1
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 1
     until(lambda: [study.offered(name)["state"] for name in ("hospital", "bank")] == ["ended", "ended"])
     (tmp_path / "momentum_strategy.py").write_text(source)
     study.restart(job)
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert json.loads((tmp_path / "run/results/seen.json").read_text())["steps"] == 3
     assert [path.read_bytes() for path in tmp_path.glob("bank/*/model.safetensors")] == [(tmp_path / "run/model.safetensors").read_bytes()]
 
 
+@pytest.mark.slow
 def test_a_site_that_was_away_at_the_end_gets_model_and_report(study, tmp_path):
     job = study.job.replace("percent: 100, roundTimeoutSeconds: 100", "percent: 50, roundTimeoutSeconds: 1")
     study.restart(job, resume=False)
@@ -254,11 +264,11 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(study, tmp_path):
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert (summary["phase"], summary["sites_undelivered"]) == ("Succeeded", ["bank"])
     study.coordinator.process.terminate()
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
 
     study.restart(job)
     study.site("bank")
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     until(lambda: study.offered("bank")["state"] == "ended")
     report = json.loads((tmp_path / "bank" / study.offered("bank")["id"] / "report.json").read_text())
     assert report["model"]["sha256"] == hashlib.sha256((tmp_path / "run/model.safetensors").read_bytes()).hexdigest()
@@ -273,7 +283,7 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(stu
     study.restart(job, resume=False)
     for name in names:
         study.site(name)
-    assert study.coordinator.process.wait(timeout=180) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     third_model = (tmp_path / "run/model.safetensors").read_bytes()
     (tmp_path / "run/versions/000003.json").write_text("{")
     study.restart(job.replace("rounds: 3", "rounds: 4"))
@@ -281,12 +291,13 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(stu
         until(lambda name=name: "repeat rounds, from round 3 on" in study.offered(name)["why"])
         assert len(study.coordinator.events("round_closed")) == 3
         study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
-    assert study.coordinator.process.wait(timeout=180) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert (tmp_path / "run/versions/000003.safetensors").read_bytes() == third_model
     (earlier,), (final,) = tmp_path.glob("bank/*/earlier-model.safetensors"), tmp_path.glob("bank/*/model.safetensors")
     assert (earlier.read_bytes(), final.read_bytes()) == (third_model, (tmp_path / "run/model.safetensors").read_bytes())
 
 
+@pytest.mark.smoke
 def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(study, tmp_path):
     third = study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
     job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3") + textwrap.indent(third, 6 * " ")
@@ -300,7 +311,7 @@ def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(st
     shown = study.fedcore("site", "approve", "study", "--yes", "--state-dir", "hospital").stdout
     keys = {name: public_text(read_site_key(tmp_path / f"{name}.key")) for name in ("hospital", "bank", "clinic")}
     assert f"partners     bank {keys['bank']}\n               clinic {keys['clinic']}\n  smallest sum all 3 organizations\n" in shown
-    assert study.coordinator.process.wait(timeout=180) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     (roster,), (log,) = tmp_path.glob("hospital/*/roster-*.json"), tmp_path.glob("hospital/*/worker-0.log")
     assert list(json.loads(roster.read_text()).values()) == list(keys.values())
     assert 'protects_against="the coordinator" minimum_cohort=3 colluding=1 members=all' in log.read_text()
@@ -317,7 +328,7 @@ def test_the_slots_of_a_site_train_on_one_privacy_budget(study, tmp_path):
     job = study.job.partition("      - name: bank")[0].replace('indexes: "0"', 'indexes: "0-1"').replace("  workers:", privacy)
     study.restart(job.replace("drift_task:task", "private_task:PrivateVisits"), resume=False)
     study.site("hospital", entrypoint="private_task:PrivateVisits", metrics="error")
-    assert study.coordinator.process.wait(timeout=180) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     (ledger,) = tmp_path.glob("hospital/*/state/*.ledger")
     spent = json.loads(study.fedcore("privacy", str(ledger), "--json").stdout)
     assert [(one["unit"], one["trainings"], one["evaluations"]) for one in spent["runs"]] == [("patient", 6, 6)]
@@ -326,6 +337,7 @@ def test_the_slots_of_a_site_train_on_one_privacy_budget(study, tmp_path):
     assert study.coordinator.events("evaluated")[-1]["metrics"] == pytest.approx({"error": 0.25}, abs=0.1)
 
 
+@pytest.mark.slow
 def test_the_devices_of_a_site_train_behind_its_relay_within_its_policy(study, tmp_path, request):
     files, port = certificate_files(tmp_path / "tls"), reserve(None, 18471)
     request.addfinalizer(port.release)
@@ -335,7 +347,7 @@ def test_the_devices_of_a_site_train_behind_its_relay_within_its_policy(study, t
         study.device(f"https://localhost:{port.port}", index, "--ca-file", str(files.ca))
     study.site("hospital", relay=f"    relay: {json.dumps(relay)}\n")
     study.worker("bank", 1)
-    assert study.coordinator.process.wait(timeout=120) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert [one["samples"] for one in study.coordinator.events("update") if one["worker"] == "worker-0"] == [100 + 101 + 102] * 3
     until(lambda: study.offered("hospital")["state"] == "ended")
     kept = tmp_path / "hospital" / study.offered("hospital")["id"] / "model.safetensors"
@@ -345,6 +357,7 @@ def test_the_devices_of_a_site_train_behind_its_relay_within_its_policy(study, t
     assert {name for line in audit(tmp_path, "sent") for name in line["report"].get("metrics", ())} == {"loss"}
 
 
+@pytest.mark.slow
 def test_a_site_trains_after_its_approval_until_the_code_changes(study, tmp_path):
     with (study.code / "drift_task.py").open("a") as code:  # an output in the project's folder, which differs at each start
         code.write("import os, pathlib\npathlib.Path(__file__).with_name('output.json').write_text(str(os.getpid()))\n")
@@ -373,6 +386,7 @@ def test_a_site_trains_after_its_approval_until_the_code_changes(study, tmp_path
     trains()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -399,6 +413,7 @@ def test_a_job_that_asks_for_something_else_is_asked_about_again(study, tmp_path
     assert {one["worker"] for one in study.coordinator.events("update")} == {"worker-1"}
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(study, tmp_path):
     job = study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000")  # it outlives the refusal
     study.restart(job, program=(sys.executable, "-c", DISHONEST), resume=False)
@@ -409,6 +424,7 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(st
     assert not [line for line in audit(tmp_path, "sent") if line.get("round")]
 
 
+@pytest.mark.slow
 def test_a_site_goes_on_after_an_outage_of_its_hub(study, tmp_path):
     study.job = study.job.replace('seconds: "0.05"', 'seconds: "2"')
     study.restart(study.job, resume=False)
@@ -416,10 +432,11 @@ def test_a_site_goes_on_after_an_outage_of_its_hub(study, tmp_path):
     study.site("bank")
     until(lambda: study.coordinator.events("round_closed"))
     study.restart(study.job)
-    assert study.coordinator.process.wait(timeout=60) == 0
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     until(lambda: study.offered("hospital")["state"] == "ended")
 
 
+@pytest.mark.slow
 def test_the_owner_of_a_key_and_the_organiser_learn_that_somebody_else_uses_it(study, tmp_path):
     study.site("hospital")
     until(lambda: study.coordinator.events("worker_registered"))
@@ -465,6 +482,7 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tm
     assert received <= set(map(int, recorded))
 
 
+@pytest.mark.slow
 def test_a_site_tells_a_coordinator_behind_a_hub_why_it_stays_away(study, tmp_path):
     (started,) = study.coordinator.events("run_started")
     hub = HubAddress(url=study.coordinator.url, key=study.public)

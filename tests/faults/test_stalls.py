@@ -8,7 +8,10 @@ import pytest
 
 from support import warm
 from support.coordinator import FEDCORE, start_coordinator, stop_coordinator, token_of, until
+from support.limits import HANG_SECONDS
 from support.runs import wait_for_end
+
+pytestmark = pytest.mark.slow
 
 HANG = """
 import ctypes, os, subprocess, sys, time
@@ -116,7 +119,7 @@ def assert_all_ended(folder):
 )
 def test_a_hang_in_c_code_costs_only_time(start, hang, script):
     (folder, coordinator, worker), (other, control, slow) = start(hang, script=script), start("slow", script=script)
-    assert [process.wait(timeout=90) for process in (worker, coordinator.process, slow, control.process)] == [0] * 4
+    assert [process.wait(timeout=HANG_SECONDS) for process in (worker, coordinator.process, slow, control.process)] == [0] * 4
     assert (folder / "run/model.safetensors").read_bytes() == (other / "run/model.safetensors").read_bytes()
     assert [one["metrics"] for one in coordinator.events("evaluated")] == [one["metrics"] for one in control.events("evaluated")]
     assert coordinator.events("worker_left")[0]["reason"] == f"stalled: its {hang} made no progress for 1 s, and is being restarted"
@@ -130,7 +133,7 @@ def test_a_worker_that_hangs_still_stops_on_a_signal(start):
     folder, _, worker = start("training", stall_seconds=1000, options=["--drain-seconds=0"])
     until((folder / "hung").exists)
     worker.send_signal(signal.SIGTERM)
-    assert worker.wait(timeout=60) == 0
+    assert worker.wait(timeout=HANG_SECONDS) == 0
     assert_all_ended(folder)
 
 
@@ -147,6 +150,6 @@ def test_a_worker_that_hangs_dies_with_its_watchdog(start):
 @pytest.mark.long
 def test_simulated_clients_have_the_same_state_after_one_has_hung(start):
     runs = [start(hang, more="  simulation: {clients: 3}\n") for hang in ("training", "none")]
-    assert [coordinator.process.wait(timeout=90) for _, coordinator, _ in runs] == [0, 0]
+    assert [coordinator.process.wait(timeout=HANG_SECONDS) for _, coordinator, _ in runs] == [0, 0]
     assert (runs[0][0] / "hung").exists()
     assert len({(folder / "run/model.safetensors").read_bytes() for folder, _, _ in runs}) == 1

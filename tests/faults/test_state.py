@@ -12,6 +12,8 @@ import safetensors.numpy
 
 from support.runs import TASK, children, wait_for_end
 
+pytestmark = pytest.mark.slow
+
 PERSONAL = {"spec.rounds": 8, "spec.task.entrypoint": "personal_task:task"}
 WORKERS = ("worker-0", "worker-1", "worker-2")
 

@@ -15,6 +15,8 @@ import safetensors.numpy
 from fedcore.coordinator.server.limits import Limits
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator
 
+pytestmark = pytest.mark.slow
+
 PIECE = 256 * 1024
 LARGE_VALUES = 8_000_000
 """32 MB: more than both ends' socket buffers hold."""

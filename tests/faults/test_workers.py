@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 from datetime import datetime
 
+import pytest
+
 from support.runs import hold
+
+pytestmark = pytest.mark.slow
 
 EIGHT = {
     "spec.workers.replicas": 8,

@@ -17,6 +17,8 @@ from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.xmlrpc import parse_response
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 
+pytestmark = pytest.mark.slow
+
 MEMORY_MB = 64
 plain_and_tls = pytest.mark.parametrize("coordinator", ["plain", "TLS"], indirect=True)
 

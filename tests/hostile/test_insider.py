@@ -10,6 +10,8 @@ from safetensors.numpy import save
 
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator, token_of, until
 
+pytestmark = pytest.mark.slow
+
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob

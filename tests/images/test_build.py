@@ -9,13 +9,14 @@ import pytest
 
 from fedcore.version import RELEASE
 from images import build
+from support.limits import HANG_SECONDS
 
 ROOT = Path(__file__).parents[2]
 DIGEST = f"sha256:{'0' * 64}"
 
 
 def images(*arguments):
-    return subprocess.run([sys.executable, ROOT / "images/build.py", *arguments], capture_output=True, text=True, timeout=60)
+    return subprocess.run([sys.executable, ROOT / "images/build.py", *arguments], capture_output=True, text=True, timeout=HANG_SECONDS)
 
 
 def test_the_default_tag_is_the_version_of_the_package():
@@ -23,12 +24,14 @@ def test_the_default_tag_is_the_version_of_the_package():
     assert build.IMAGES["worker-numpy"].reference("r", build.version()) == f"r/fedcore-worker:{RELEASE}-numpy"
 
 
+@pytest.mark.slow
 def test_help_names_every_image_and_option():
     said = images("--help").stdout
     for word in (*build.IMAGES, "--registry", "--tag", "--base-image", "--torch-from", "--push", "--plain-http", "--values"):
         assert word in said, word
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -44,6 +44,7 @@ def tools(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("genuine", [True, False])
 def test_a_wheel_with_another_hash_is_refused(tools, tmp_path, monkeypatch, genuine):
     wheel = tmp_path / "index" / "ours-1.0-py3-none-any.whl"

@@ -15,12 +15,12 @@ import pytest
 
 from support import warm
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.runs import assert_no_request_failed, wait_for_end
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-LIMIT_SECONDS = 90
 
 TASK = '''
 """Four numbers that every worker moves by one per round; accuracy grows with them."""
@@ -153,7 +153,7 @@ class Runs:
         return process
 
     def finish(self, process):
-        out, err = process.communicate(timeout=LIMIT_SECONDS)
+        out, err = process.communicate(timeout=HANG_SECONDS)
         return Finished(process.returncode, out, err, self.run_dir)
 
     def run(self, *arguments, job=True):
@@ -169,7 +169,7 @@ class Runs:
     def wait_for_ends(self, pids):
         """Wait until all these processes are gone."""
         for pid in pids:
-            wait_for_end(pid, LIMIT_SECONDS)
+            wait_for_end(pid, HANG_SECONDS)
 
     def children(self):
         """Return the ids of processes that work on this run directory."""

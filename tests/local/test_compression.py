@@ -4,6 +4,8 @@ import pytest
 
 from tests.cluster.places import REPOSITORY
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("upload", "share"), [("bfloat16", 0.51), ("int8", 0.27)])
 def test_updates_are_smaller_and_train_the_model(runs, upload, share):

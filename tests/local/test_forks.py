@@ -10,8 +10,9 @@ import psutil
 import pytest
 
 from fedcore.supervision.processes import COMMAND
+from support.limits import HANG_SECONDS
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 HAS_GPU = any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")))
 PROBE = """
@@ -115,7 +116,7 @@ def test_a_module_beside_the_job_is_not_hidden_by_one_that_the_runner_has_import
 
 def test_a_run_needs_no_stdin(runs):
     command = ["sh", "-c", 'exec "$@" <&-', "sh", *COMMAND, "run", "job.yaml", "--rounds=1", "--workers=1", "--no-report"]
-    done = subprocess.run(command, cwd=runs.folder, capture_output=True, text=True, timeout=90)
+    done = subprocess.run(command, cwd=runs.folder, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
 
 

@@ -4,8 +4,12 @@ import os
 import re
 from pathlib import Path
 
+import pytest
+
 from support.browser import Tab
 from support.runs import hold, release
+
+pytestmark = pytest.mark.slow
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 
 def test_a_run_is_listed_explained_watched_and_stopped(runs):
     process = runs.start("--rounds", "1000")

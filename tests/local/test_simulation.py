@@ -87,6 +87,7 @@ def model(done):
     return hashlib.sha256((done.run_dir / "model.safetensors").read_bytes()).hexdigest()
 
 
+@pytest.mark.slow
 def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients):
     # All take part: of a sample, a busy machine may lose a worker, which is then replaced by another one.
     chosen = ("-q", "--set", "spec.aggregation.algorithm=fedadam", "--set", "spec.quorum.workersPerRound=6")
@@ -112,6 +113,7 @@ def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients)
     assert model(clients.run("-q", "--rounds", "2", "--workers", "3", "--simulate", *fields)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [5000, pytest.param(100_000, marks=pytest.mark.long)])  # the last evaluation creates every client
 def test_many_clients_leave_no_traces_of_each(clients, count):
     chosen = {"spec.workers.replicas": count, "spec.quorum.workersPerRound": 30, "spec.task.entrypoint": "clients_task:Client"}
@@ -122,6 +124,7 @@ def test_many_clients_leave_no_traces_of_each(clients, count):
     assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000  # 50 kB and 3 bytes a client
 
 
+@pytest.mark.smoke
 def test_a_client_keeps_its_state(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.keeps=yes")
     model(done)
@@ -130,6 +133,7 @@ def test_a_client_keeps_its_state(clients):
     assert max(counts) > 1
 
 
+@pytest.mark.slow
 def test_an_update_that_would_be_refused_is_left_out(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.diverges=2", "--set", "spec.quorum.workersPerRound=6")
     assert done.exit_code == 0, done.stderr
@@ -139,12 +143,14 @@ def test_an_update_that_would_be_refused_is_left_out(clients):
     assert "has NaN or infinity at flat index 0" in logs
 
 
+@pytest.mark.slow
 def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.fails=2", "--set", "spec.workers.maxRestartsPerWorker=0")
     assert (done.exit_code, done.summary["phase"]) == (3, "Failed")
     assert "client 2: training failed: ValueError" in done.summary["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
     chosen = ("-q", "--simulate", "--set", "spec.aggregation.algorithm=fedadam", "--rounds", "40")
@@ -199,6 +205,7 @@ def test_batched_clients_give_the_same_bytes_after_kills_and_say_once_why_one_tr
     assert (killed.run_dir / "events.jsonl").read_text().count("clients_unbatched") == 1
 
 
+@pytest.mark.slow
 def test_batches_are_refused_for_other_tasks_than_torch_tasks(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.simulation.batched=true")
     assert done.exit_code

@@ -6,8 +6,11 @@ import sys
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 from tests.cluster.commands import wait_until
+
+pytestmark = pytest.mark.slow
 
 DRAW = """
 from rich.console import Console
@@ -28,7 +31,7 @@ def tmux(tmp_path):
 
     def ask(*words):
         command = [program("tmux"), "-S", str(tmp_path / "tmux"), "-f", os.devnull, *words]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60, cwd=tmp_path).stdout
+        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=HANG_SECONDS, cwd=tmp_path).stdout
 
     yield ask
     ask("kill-server")

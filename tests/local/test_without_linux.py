@@ -41,6 +41,7 @@ def runs(runs):
     return runs
 
 
+@pytest.mark.slow
 def test_a_job_survives_a_killed_coordinator(runs):
     """The model is large enough to be synced while it is written, and there are enough rounds to prune versions."""
     from fedcore.coordinator.storage.checkpoints import _SYNC_BYTES
@@ -70,7 +71,6 @@ def test_simulated_clients(runs):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_sites_with_secure_aggregation():
     test = "tests/faults/test_sites.py::test_three_sites_mask_their_updates_among_the_partners_that_were_approved"
     environment = {**os.environ, "PYTHONPATH": str(SUPPORT / "without_linux")}
@@ -78,6 +78,7 @@ def test_sites_with_secure_aggregation():
     assert "1 passed" in done.stdout, done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].values())
 def test_on_windows_a_command_points_to_wsl(target):
     module, _, function = target.partition(":")
@@ -87,6 +88,7 @@ def test_on_windows_a_command_points_to_wsl(target):
     assert (done.returncode, done.stdout, "WSL" in line) == (1, "", True)
 
 
+@pytest.mark.slow
 def test_on_macos_no_process_is_forked(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")

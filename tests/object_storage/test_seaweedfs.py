@@ -42,6 +42,7 @@ def local(tmp_path):
     made.kill()
 
 
+@pytest.mark.slow
 def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(local, url, tmp_path, monkeypatch, capsys):
     fields = {"spec.workers.replicas": 1, "spec.task.parameters.seconds": 0, "spec.coordinator.checkpoint.url": url}
     first = local.run(fields | {"spec.rounds": 1})
@@ -64,6 +65,7 @@ def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(local, u
         assert (copy / name).read_bytes() == (second.run_dir / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_errors_say_what_is_wrong(url, monkeypatch):
     with pytest.raises(BucketError, match="s3://nowhere/run: NoSuchBucket"):
         Manifest.read(Bucket("s3://nowhere/run", 60))
@@ -75,6 +77,7 @@ def test_errors_say_what_is_wrong(url, monkeypatch):
         Manifest.read(Bucket(url, 0))
 
 
+@pytest.mark.slow
 def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monkeypatch, tmp_path):
     tokens = []
 

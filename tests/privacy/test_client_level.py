@@ -201,6 +201,7 @@ def test_only_times_and_the_model_depend_on_the_sample(monkeypatch):
     assert published([]) == published([0, 1, 2, 3, 5, 7, 8])
 
 
+@pytest.mark.slow
 def test_a_trial_reports_a_tensor_that_cannot_be_protected(capfd):
     task = {"entrypoint": "tests.reference.task:AwkwardTask", "parameters": {"traits": "buffers", "odd": ""}}
     assert not try_task(make_spec(task=task), Path(__file__).parents[2], None)

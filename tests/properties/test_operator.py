@@ -11,6 +11,7 @@ import os
 from contextlib import suppress
 from datetime import timedelta
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -397,7 +398,7 @@ class OperatorHistory(RuleBasedStateMachine):
             assert status.quorum.required == required(quorum, status.workers.desired) or status.phase in {"Suspended", "Pending"}
 
 
-TestOperatorHistory = OperatorHistory.TestCase
+TestOperatorHistory = pytest.mark.slow(OperatorHistory.TestCase)
 TestOperatorHistory.settings = settings(
     max_examples=int(os.environ.get("FEDCORE_HYPOTHESIS_EXAMPLES", "150")),
     stateful_step_count=40,

@@ -49,6 +49,7 @@ def test_a_larger_model_is_downloaded():
         assert requests_of_a_round({}) == pytest.approx({"upload_part": 1, "download": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"workers.evaluators": 1}], ids=["trainers", "evaluator"])
 def test_any_response_may_be_lost(options):
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": 1}

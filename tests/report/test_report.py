@@ -44,6 +44,7 @@ def many(log, workers, rounds):
     return log
 
 
+@pytest.mark.slow
 def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_rounds):
     html = report(run_of(tmp_path, two_rounds))
     files = {path.name for path in (tmp_path / "plots").iterdir()}
@@ -61,6 +62,7 @@ def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_ro
         assert word in html
 
 
+@pytest.mark.slow
 def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     page = tmp_path / "report.html"
     report(run_of(tmp_path, two_rounds))
@@ -128,6 +130,7 @@ def test_text_of_the_run_is_text_in_the_page(tmp_path, log):
     assert "&lt;b&gt;bold&lt;/b&gt;" in html
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [0, 1, 4, 9, 20])
 def test_a_run_that_stopped_anywhere_has_its_report(tmp_path, two_rounds, cut):
     run_of(tmp_path, two_rounds[:cut])
@@ -151,6 +154,7 @@ def test_plots_that_no_longer_apply_are_removed(tmp_path, two_rounds):
     assert list((tmp_path / "plots").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=70, rounds=101)))
     assert len(html) < 1_500_000

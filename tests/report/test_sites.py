@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from fedcore.report.sites import comparison_tables, with_global_result
 from support.events import make_event
 
@@ -78,6 +80,7 @@ def test_a_single_site_is_compared_by_every_metric():
     assert comparison_tables([], "f1", "max") == []
 
 
+@pytest.mark.slow
 def test_the_tables_need_neither_jinja2_nor_matplotlib():
     code = "import sys, fedcore.report.sites; assert not {'jinja2', 'matplotlib'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

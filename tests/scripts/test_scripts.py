@@ -89,6 +89,7 @@ def expected_walk():
     return total
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "faults"),
     [({}, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), ({"security.secureAggregation.mode": "required"}, Faults())],
@@ -101,6 +102,7 @@ def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(tmp_path, mon
     assert [np.load(tmp_path / f"final-{index}.npy").tobytes() for index in range(3)] == [record.model["w"].tobytes()] * 3
 
 
+@pytest.mark.slow
 def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tmp_path):
     (tmp_path / "opacus.py").touch()
 
@@ -118,6 +120,7 @@ def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tm
     assert len({first, other_model, *noise("b", 0.0)}) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_round(tmp_path, capfd):
     alone = subprocess.run([sys.executable, EXAMPLES / "pytorch_federated.py"], capture_output=True, text=True, check=True).stdout
@@ -137,6 +140,7 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
     assert found == pytest.approx(expected, abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 def test_two_processes_under_torchrun_train_like_one(tmp_path):
     results = []
@@ -174,6 +178,7 @@ def test_partial_epochs_add_up_to_the_records_and_schedules_of_whole_ones():
     assert (seen, by_epoch.last_epoch, by_batch.last_epoch) == ([0, 1, 2, 3, 4] * 3, 3, 15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [

@@ -18,6 +18,8 @@ from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from support.operator_objects import SETTINGS, make_job
 from support.wheels import wheel
 
+pytestmark = pytest.mark.slow
+
 LOOK = """
 import json, os, numpy
 open("written", "x").close()

@@ -31,6 +31,7 @@ def write_job(folder, name, **more):
     (folder / "job.yaml").write_text(json.dumps(job))
 
 
+@pytest.mark.slow
 def test_a_job_survives_a_kill_and_resumes_after_a_mistake(tmp_path, monkeypatch):
     write_job(tmp_path, "mistaken")
     command = [*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"]
@@ -44,6 +45,7 @@ def test_a_job_survives_a_kill_and_resumes_after_a_mistake(tmp_path, monkeypatch
     check_pooled(load_file(tmp_path / "run/model.safetensors"), range(3))
 
 
+@pytest.mark.slow
 def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     write_job(tmp_path, "Collect", security={"secureAggregation": {"mode": "required"}})
@@ -51,6 +53,7 @@ def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monke
     assert "needs each reply (needs_each_reply), but secure aggregation" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_hang_is_located(monkeypatch):
     monkeypatch.setenv("FEDCORE_JOB_DIR", str(ROOT))
     process = StrategyProcess(order("Hangs").entrypoint, None)
@@ -63,6 +66,7 @@ def test_a_hang_is_located(monkeypatch):
     assert head == {"error": f"still running at study.py:{line} in start after 0.1 s (strategy.timeoutSeconds)"}
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_is_replaced_once(monkeypatch):
     monkeypatch.setenv("FEDCORE_JOB_DIR", str(ROOT))
     process = StrategyProcess(order("Exits").entrypoint, None)
@@ -73,6 +77,7 @@ def test_a_process_that_dies_is_replaced_once(monkeypatch):
         process.close()
 
 
+@pytest.mark.smoke
 def test_a_separate_process_serves_one_coordinator_after_another(tmp_path):
     path = tmp_path / "s"
     with subprocess.Popen([*FEDCORE, "strategy", order("Empty").entrypoint, "--socket", path, "--job-dir", ROOT]) as sidecar:

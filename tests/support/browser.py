@@ -16,9 +16,9 @@ import numpy as np
 import websocket
 from PIL import Image
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 
-_SECONDS = 200
 FLAGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--hide-scrollbars", "--no-first-run"]
 
 
@@ -29,7 +29,7 @@ def opened(page, folder):
         [program("chromium"), *FLAGS, *flags, "--dump-dom", "--virtual-time-budget=5000", page.as_uri()],
         capture_output=True,
         text=True,
-        timeout=_SECONDS,
+        timeout=HANG_SECONDS,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -78,9 +78,9 @@ class Tab:
             port = next(urlsplit(line.split()[-1]).port for line in self._browser.stderr if line.startswith("DevTools listening on "))
             self._reader = threading.Thread(target=self._browser.stderr.read)  # a full pipe would stop it
             self._reader.start()
-            with urlopen(f"http://127.0.0.1:{port}/json/list", timeout=_SECONDS) as answer:
+            with urlopen(f"http://127.0.0.1:{port}/json/list", timeout=HANG_SECONDS) as answer:
                 target = next(one for one in json.load(answer) if one["type"] == "page")
-            self._socket = websocket.create_connection(target["webSocketDebuggerUrl"], suppress_origin=True, timeout=_SECONDS)
+            self._socket = websocket.create_connection(target["webSocketDebuggerUrl"], suppress_origin=True, timeout=HANG_SECONDS)
             self._calls = 0
             self.requests = []
             """Addresses that the page has asked for."""
@@ -140,8 +140,8 @@ class Tab:
         """End the browser."""
         self._socket.close()
         self._browser.terminate()
-        self._browser.wait(_SECONDS)
-        self._reader.join(_SECONDS)
+        self._browser.wait(HANG_SECONDS)
+        self._reader.join(HANG_SECONDS)
         self._browser.stderr.close()
 
     def __enter__(self):

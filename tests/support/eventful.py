@@ -14,6 +14,7 @@ from safetensors.numpy import load, save
 from fedcore.auth.tokens import make_token
 from support.coordinator import Coordinator, Worker
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.runs import Runs, children
 
 if TYPE_CHECKING:
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 NAME = "digits"
 DOOMED = 3
 ROUNDS = 12
-LIMIT_SECONDS = 240
 """On an idle machine it takes 17."""
 JOB = {
     "apiVersion": "fedcore.dev/v1alpha1",
@@ -46,7 +46,7 @@ _KILL = ("--kill", f"worker-{DOOMED}@2")
 
 
 def run_eventfully(
-    folder: Path, metrics_port: int, changes: dict[str, object] | None = None, *arguments: str, limit: float = LIMIT_SECONDS
+    folder: Path, metrics_port: int, changes: dict[str, object] | None = None, *arguments: str, limit: float = HANG_SECONDS
 ) -> Ended:
     """Run the job, with fields set as given, to its end, and let everything happen in it."""
     runs = Runs(folder, job=JOB)

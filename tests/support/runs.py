@@ -19,9 +19,9 @@ import psutil
 
 from support import warm
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from tests.cluster.commands import wait_until
 
-LIMIT_SECONDS = 60
 TASK = Path(__file__).with_name("drift_task.py")
 JOB = {
     "apiVersion": "fedcore.dev/v1alpha1",
@@ -120,12 +120,12 @@ class Runs:
         self.started.append(process)
         return process
 
-    def finish(self, process, limit=LIMIT_SECONDS, run_dir=None):
+    def finish(self, process, limit=HANG_SECONDS, run_dir=None):
         out, err = process.communicate(timeout=limit)
         assert_no_request_failed(run_dir or self.run_dir)
         return Ended(process.returncode, out, err, run_dir or self.run_dir)
 
-    def run(self, changes=None, *arguments, run_dir=None, limit=LIMIT_SECONDS):
+    def run(self, changes=None, *arguments, run_dir=None, limit=HANG_SECONDS):
         return self.finish(self.start(changes, *arguments, run_dir=run_dir), limit, run_dir)
 
     def wait_for(self, process, *words):

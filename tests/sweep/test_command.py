@@ -9,6 +9,9 @@ import sys
 import pytest
 
 from support import warm
+from support.limits import HANG_SECONDS
+
+pytestmark = pytest.mark.slow
 
 TASK = '''
 """One number that grows by (seed + 1) * step per round, and is also the accuracy."""
@@ -72,7 +75,7 @@ def fedcore(tmp_path):
     (tmp_path / "job.yaml").write_text(JOB)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("FEDCORE_")}
     command = [sys.executable, "-P", "-m", "fedcore.cli.main"]
-    return lambda *words: warm.run([*command, *words], cwd=tmp_path, env=environment, text=True, capture_output=True, timeout=120)
+    return lambda *words: warm.run([*command, *words], cwd=tmp_path, env=environment, text=True, capture_output=True, timeout=HANG_SECONDS)
 
 
 def rows(path):

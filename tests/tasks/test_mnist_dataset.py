@@ -11,6 +11,7 @@ from fedcore.tasks.errors import MnistDownloadError, MnistFilesError
 from fedcore.tasks.mnist import dataset
 from fedcore.tasks.mnist.dataset import SHIPPED_FILE, count_training_images, load_mnist
 from fedcore.tasks.mnist.make_subset import choose_stratified, main
+from support.limits import HANG_SECONDS
 
 NAMES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
 
@@ -162,6 +163,7 @@ print(len(load_mnist("full").train), flush=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("incomplete", [False, True], ids=["nothing there", "a incomplete download there"])
 def test_workers_that_start_together_share_one_download(tmp_path, folder, incomplete):
     source, shared, log = tmp_path / "source", tmp_path / "tmp", tmp_path / "log"
@@ -180,7 +182,7 @@ def test_workers_that_start_together_share_one_download(tmp_path, folder, incomp
     for worker in workers:
         worker.stdin.write("go\n")
         worker.stdin.flush()
-    printed = [worker.communicate(timeout=60)[0] for worker in workers]
+    printed = [worker.communicate(timeout=HANG_SECONDS)[0] for worker in workers]
     assert printed == ["50\n"] * 4
     assert len(log.read_text().splitlines()) == 1
     assert sorted(path.name for path in shared.iterdir()) == ["fedcore-mnist", "fedcore-mnist.lock"]

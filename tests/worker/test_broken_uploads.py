@@ -99,6 +99,7 @@ def upload(url, ca_file):
     return [outcome, "at the end" if sent == [BODY.nbytes] else "at once"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
 def test_what_the_worker_gets(proxied, name):
     with proxied(name) as (coordinator, _, upload):
@@ -109,6 +110,7 @@ def test_what_the_worker_gets(proxied, name):
         assert all(word in cell for word in words), (words, cell)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
 def test_what_the_coordinator_gets(proxied, name, monkeypatch):
     def die(connection, body):

@@ -10,9 +10,14 @@ import subprocess
 import threading
 from pathlib import Path
 
+import pytest
+
 from support import warm
 from support.canary_task import CANARY, FAILURES
 from support.coordinator import FEDCORE, start_coordinator, stop_coordinator, token_of
+from support.limits import HANG_SECONDS
+
+pytestmark = pytest.mark.slow
 
 SUPPORT = Path(__file__).parents[1] / "support"
 JOB = f"""\
@@ -87,7 +92,7 @@ def test_the_text_of_an_error_is_in_the_log_of_its_worker_only(tmp_path):
             }
             with (folder / "log").open("wb") as log:
                 workers.append(warm.start([FEDCORE, "worker"], env={**os.environ, **own}, stdout=log, stderr=log))
-        codes = [worker.wait(timeout=200) for worker in workers]
+        codes = [worker.wait(timeout=HANG_SECONDS) for worker in workers]
         assert "run_finished" in (coordinator.run_dir / "events.jsonl").read_text()
         (tmp_path / "coordinator.log").write_text("\n".join(coordinator.rest_of_log()))
     finally:

@@ -10,6 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from support.limits import HANG_SECONDS
+
 ENOUGH_MB = 100
 PROGRAM = """
 import os, sys
@@ -32,11 +34,12 @@ def base_mb(server, spawn):
     """Return how much memory a worker takes that trains once."""
     server.add_tasks(server.train(1))
     server.stop_worker()
-    _, log = spawn("Toy", program=PROGRAM).communicate(timeout=60)
+    _, log = spawn("Toy", program=PROGRAM).communicate(timeout=HANG_SECONDS)
     server.calls.clear()
     return peak_mb(log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flood", "fields", "said"),
     [
@@ -52,7 +55,7 @@ def test_what_is_out_of_bounds_ends_the_worker_by_name(server, spawn, base_mb, t
     task = server.train(1)
     server.add_tasks({**task, "base": {**task["base"], **fields}})
     process = spawn("Toy", program=PROGRAM)
-    _, log = process.communicate(timeout=60)
+    _, log = process.communicate(timeout=HANG_SECONDS)
     assert process.returncode == 2, log
     assert said in json.loads((tmp_path / "end.json").read_text())["message"]
     assert peak_mb(log) < base_mb + ENOUGH_MB
@@ -66,6 +69,7 @@ def test_an_interval_out_of_bounds_ends_the_worker_by_name(server, start, second
     assert "heartbeat_seconds" in status.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flood_bytes", "size"),
     [

@@ -10,6 +10,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 def wait_for_exit(process):
     _, log = process.communicate(timeout=30)

@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from fedcore.worker.metrics import CATALOGUE
 from support.scraped import scrape_until
+
+pytestmark = pytest.mark.slow
 
 
 def start(spawn, task, **more):

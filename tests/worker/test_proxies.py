@@ -76,12 +76,14 @@ def documented(name, coordinator, files, **changes):
         yield proxy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FRONTS)
 def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(coordinator, train, files, name):
     with documented(name, coordinator, files) as proxy:
         train(f"https://localhost:{proxy.port}/study")
 
 
+@pytest.mark.slow
 def test_a_job_completes_through_the_squid_of_a_site(coordinator, train, files, monkeypatch):
     ports = {"http_port 3128": "http_port 127.0.0.1:{port}", "port 443": f"port {coordinator.port}"}
     with running("squid", snippet("squid.conf", files, **ports) + "hosts_file {folder}/hosts\n", hosts=f"127.0.0.1 {FRONT}\n") as proxy:
@@ -89,6 +91,7 @@ def test_a_job_completes_through_the_squid_of_a_site(coordinator, train, files, 
         train(f"https://{FRONT}:{coordinator.port}")
 
 
+@pytest.mark.slow
 def test_a_job_completes_through_a_squid_that_signs_the_certificates_anew(coordinator, train, files, monkeypatch):
     """Python demands from 3.13 on what Squid's certificates do not have: an authority key identifier."""
     monkeypatch.setattr(ssl, "create_default_context", strict(ssl.create_default_context))
@@ -108,12 +111,14 @@ def strict(create):
     return create_default_context
 
 
+@pytest.mark.slow
 def test_a_job_completes_through_a_tinyproxy_that_asks_for_a_password(coordinator, train, monkeypatch):
     with running("tinyproxy", "BasicAuth ward pass") as proxy:
         monkeypatch.setenv("https_proxy", f"http://ward:p%61ss@127.0.0.1:{proxy.port}")
         train(f"https://127.1:{coordinator.port}")  # an address of this machine that does not look like one
 
 
+@pytest.mark.slow
 def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coordinator, train, files, monkeypatch, tmp_path):
     """Apache passes on no answer that comes before the end of the body: the worker would send the old session for ever."""
     send_body, again = client_module._send_body, []
@@ -142,6 +147,7 @@ def logged(proxy):
     return re.findall(r'"(\w+) /v1/uploads/\S+ \S+" (\d+)', (proxy.folder / "access.log").read_text())
 
 
+@pytest.mark.slow
 def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinator, train):
     with running("nginx", forwarding("nginx", coordinator.url)) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")
@@ -152,12 +158,14 @@ def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinat
     assert update == [("PATCH", "204")] * (size // 2**20) + [("PATCH", "201")], "it remembers the largest size that works"
 
 
+@pytest.mark.slow
 def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
     with running("nginx", forwarding("nginx", coordinator.url, "client_max_body_size 0;")) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")
         assert logged(proxy) == [("PUT", "201")] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "remedy"),
     [("client_max_body_size 8k;", "by default 1 MB)"), ("if ($request_method = PATCH) { return 405; }", "the methods HEAD and PATCH")],
@@ -171,6 +179,7 @@ def test_a_proxy_that_lets_no_part_pass_ends_the_worker(coordinator, start, tmp_
     assert status.message.endswith(remedy)
 
 
+@pytest.mark.slow
 def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, train, monkeypatch):
     send_body, broken = client_module._send_body, []
 
@@ -188,6 +197,7 @@ def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, t
         assert logged(proxy)[-3:] == [("HEAD", "403"), ("PUT", "201"), ("PUT", "201")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["nginx", *(pytest.param(name, marks=pytest.mark.long) for name in FRONTS if name != "nginx")])
 def test_uploads_complete_over_a_link_that_always_breaks_before_their_end(coordinator, train, files, name):
     """With buffering, nginx forwards only complete requests."""
@@ -206,6 +216,7 @@ def behind(server):
     return lambda name, more="": running(name, forwarding(name, server.url, more))
 
 
+@pytest.mark.slow
 def test_an_update_that_a_proxy_refuses_for_its_size_ends_the_worker_by_name(server, start, behind):
     server.weights = safetensors.numpy.save({"w": np.zeros(1_000_000, np.float32)})
     server.add_tasks(server.train(1))
@@ -217,6 +228,7 @@ def test_an_update_that_a_proxy_refuses_for_its_size_ends_the_worker_by_name(ser
     assert server.params_of("fedcore.leave") == [("s2", f"invalid: {status.message}")]
 
 
+@pytest.mark.slow
 def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, behind):
     with behind("nginx") as proxy:
         run = start(f"http://127.0.0.1:{proxy.port}", unreachable_seconds=0.5)
@@ -227,6 +239,7 @@ def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, be
     assert "HTTP 502: Bad Gateway, from nginx/" in status.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer", ["403", "404", "500", "302 https://login.example.org/", "200 '<html>Please sign in</html>'", '200 \'{"message": "?"}\'']
 )
@@ -247,6 +260,7 @@ def test_what_a_proxy_answers_after_the_registration_is_an_outage(server, start,
         assert run.end().reason is ExitReason.STOPPED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "reason"), [("403", ExitReason.UNAUTHORIZED), ("404", ExitReason.INVALID)])
 def test_a_wrong_address_ends_the_worker_at_its_start(start, behind, answer, reason):
     with behind("nginx", f"return {answer};") as proxy:
@@ -254,6 +268,7 @@ def test_a_wrong_address_ends_the_worker_at_its_start(start, behind, answer, rea
     assert (status.exit_code, status.reason) == (2, reason)
 
 
+@pytest.mark.slow
 def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(server, start, behind, monkeypatch):
     """It takes the whole update at the speed of the local network, and then sends it on."""
     monkeypatch.setattr(client_module, "_TRANSFER_SECONDS", 0.3)
@@ -275,6 +290,7 @@ def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(server, start
     assert len(server.params_of("PUT")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["nginx", "apache2"])
 def test_the_longest_report_in_a_header_passes_proxies(server, behind, name):
     headers = (UpdateReport(base="x" * size).to_header() for size in range(9000, 0, -1))
@@ -304,6 +320,7 @@ def test_an_update_whose_round_is_closed_is_not_sent_again(server, start):
     run.end()
 
 
+@pytest.mark.slow
 def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(server, start, behind):
     gone, note = threading.Event(), server.note
 

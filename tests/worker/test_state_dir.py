@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from fedcore.client.exit_status import ExitReason
 from fedcore.files.lock import lock_file
 
@@ -43,6 +45,7 @@ def test_a_folder_that_cannot_be_used_ends_the_worker(server, start, tmp_path):
     assert status.message == f"--state-dir: cannot use {tmp_path / 'file' / 'worker-0'}: Not a directory"
 
 
+@pytest.mark.slow
 def test_without_the_option_the_folder_is_removed_with_the_process():
     program = (
         "from fedcore.tasks import Context; d = Context(0, 1, 0).state_dir; (d / 'a').touch(); print(d, oct(d.stat().st_mode & 0o777))"

@@ -66,6 +66,7 @@ def test_without_kubectl_it_says_so(invoke, tmp_path):
     assert result.stderr == "error: kubectl was not found on PATH\n"
 
 
+@pytest.mark.slow
 def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     kubectl = tmp_path / "kubectl"
     kubectl.write_text('#!/bin/sh\n[ "$1" = config ] && echo "{}" && exit 0\necho "error: it is broken" >&2\nexit 1\n')
@@ -75,12 +76,14 @@ def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     assert result.stderr == "error: kubectl proxy does not start: error: it is broken\n"
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy():
     modules = "('numpy', 'pydantic', 'yaml', 'torch', 'kubernetes')"
     code = f"import sys; from fedcore.cli.fedjob.main import app; print([m for m in {modules} if m in sys.modules])"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
 
 
+@pytest.mark.slow
 def test_no_command_imports_the_kubernetes_client():
     code = "import sys; from fedcore.cli.fedjob import explain, kubectl, logs, watch; print('kubernetes' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "False\n"

@@ -93,6 +93,7 @@ def asked(tmp_path):
     return [line.split()[1] for line in log.read_text().splitlines()] if log.exists() else []
 
 
+@pytest.mark.slow
 def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, first_round, capsys):
     write_run(tmp_path / "volume", first_round)
     cluster = Cluster(running(checkpointClaim="mnist-checkpoint"), [up()])
@@ -122,6 +123,7 @@ def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, fi
     assert [entry.name for entry in (tmp_path / "runs").iterdir()] == [run_dir.name], "nothing half-fetched stays"
 
 
+@pytest.mark.slow
 def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, kubectl):
     names = ["model.safetensors", "best.safetensors"]
     (tmp_path / "volume" / names[0]).write_bytes(b"weights")
@@ -130,6 +132,7 @@ def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, k
     assert [(tmp_path / name).read_bytes() for name in names] == [b"weights"] * 2
 
 
+@pytest.mark.slow
 def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     results, cluster = tmp_path / "volume/results", Cluster(running(checkpointClaim="mnist-checkpoint"), [up()])
@@ -141,6 +144,7 @@ def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, f
         assert {path.name: path.read_text() for path in (tmp_path / "copy/results").iterdir()} == {"fit.csv": text}
 
 
+@pytest.mark.slow
 def test_after_the_end_a_pod_reads_the_claim_and_is_taken_away(tmp_path, kubectl, first_round, capsys):
     write_run(tmp_path / "volume", first_round)
     cluster = Cluster(running(FAILED, checkpointClaim="mnist-checkpoint", phase="Failed", **IMAGES), [ended()])
@@ -150,6 +154,7 @@ def test_after_the_end_a_pod_reads_the_claim_and_is_taken_away(tmp_path, kubectl
     assert asked(tmp_path) == ["create", "wait", "exec", "delete"]
 
 
+@pytest.mark.slow
 def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(tmp_path, kubectl, monkeypatch):
     monkeypatch.setenv("REFUSE", "1")
     cluster = Cluster(running(COMPLETE, checkpointClaim="mnist-checkpoint", **IMAGES), [ended(code=0)])
@@ -232,6 +237,7 @@ def test_a_reason_that_this_version_does_not_know_is_a_failure():
     assert take_snapshot(running()).result is None
 
 
+@pytest.mark.slow
 def test_a_stream_that_breaks_off_is_an_error(tmp_path, kubectl):
     (tmp_path / "bin/kubectl").write_text("#!/bin/sh\nprintf nonsense\n")
     with pytest.raises(CommandError, match="cannot copy the run directory from pod p"):

@@ -18,6 +18,8 @@ from fedcore.protocol.reasons import EXIT_CODE, EndReason, Rejection
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator, until
 from support.scraped import scrape, scrape_until
 
+pytestmark = pytest.mark.slow
+
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob

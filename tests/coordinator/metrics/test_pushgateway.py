@@ -94,6 +94,7 @@ def check_outcome(seen):
     assert seen.value("fedcore_run_end_timestamp_seconds") > 0
 
 
+@pytest.mark.slow
 def test_job_pushes_its_outcome_once_under_namespace_and_name(gateway, run_one_round):
     server = gateway()
     _, code = run_one_round(server.url)
@@ -106,6 +107,7 @@ def test_job_pushes_its_outcome_once_under_namespace_and_name(gateway, run_one_r
     seen.assert_clean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("there", [True, False], ids=["refuses", "is not there"])
 def test_gateway_that_takes_nothing_changes_nothing(gateway, run_one_round, there):
     server = gateway(500)
@@ -154,6 +156,7 @@ def test_address_is_checked_at_the_start():
         CoordinatorOptions.read({"FEDCORE_JOB_FILE": "/j", "FEDCORE_RUN_DIR": "/r", "FEDCORE_PUSHGATEWAY": "gateway:9091"})
 
 
+@pytest.mark.slow
 def test_real_pushgateway_shows_what_was_pushed(run_one_round):
     command = [program("prometheus-pushgateway"), "--web.listen-address=127.0.0.1:0"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:

@@ -300,6 +300,7 @@ def test_anonymous_bytes_are_bounded_over_all(serve):
 # -- parked polls -------------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_hundred_parked_polls_are_answered(running):
     with contextlib.ExitStack() as stack:
         clients = []
@@ -330,6 +331,7 @@ def test_request_sent_behind_a_parked_one_waits_its_turn(running, client):
     assert parse_response(client.answer()[2]) == {"params": 1}
 
 
+@pytest.mark.slow
 def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
     running = serve(max_connections=64)
     with contextlib.ExitStack() as stack:
@@ -346,6 +348,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
         running.until(lambda: running.server.connections <= 64)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sent",
     [

@@ -16,9 +16,9 @@ import pytest
 
 from support import warm
 from support.coordinator import start_coordinator, stop_coordinator
+from support.limits import HANG_SECONDS
 from support.runs import TASK, hold, release
 
-LIMIT_SECONDS = 100
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -80,11 +80,11 @@ def folder(tmp_path_factory):
     command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--run-dir", "run", "--json", "-q", "--no-report"]
     command += hold(path, "drift_task:task", 1)  # on a busy machine, the libraries take longer to import than a run waits after its end
     with warm.start(command, cwd=path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        deadline = time.monotonic() + LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         while time.monotonic() < deadline and not all(any(path.glob(one)) for one in ("run/tensorboard/*", "mlruns/*/*/params/rounds")):
             time.sleep(0.1)
         release(path)
-        _, errors = process.communicate(timeout=LIMIT_SECONDS)
+        _, errors = process.communicate(timeout=HANG_SECONDS)
     assert process.returncode == 0, errors
     return path
 
@@ -114,6 +114,7 @@ def records(path):
         data = data[12 + length + 4 :]
 
 
+@pytest.mark.slow
 def test_tensorboard_has_the_figures_of_rounds_csv(folder, rounds):
     from tensorboardX.proto.event_pb2 import Event
 
@@ -133,6 +134,7 @@ def test_tensorboard_has_the_figures_of_rounds_csv(folder, rounds):
     assert json.loads(texts["job"])["spec"]["rounds"] == 3
 
 
+@pytest.mark.slow
 def test_mlflow_has_the_figures_of_rounds_csv(folder, rounds):
     [run] = [path.parent for path in (folder / "mlruns").glob("*/*/meta.yaml")]
     found = {}
@@ -147,6 +149,7 @@ def test_mlflow_has_the_figures_of_rounds_csv(folder, rounds):
     assert "status: 3" in (run / "meta.yaml").read_text()  # FINISHED
 
 
+@pytest.mark.slow
 def test_one_that_raises_is_counted_logged_once_and_turned_off(folder):
     log = (folder / "run" / "logs" / "coordinator.log").read_text()
     assert log.count("tracker_failed tracker=own_trackers:Raises") == 1
@@ -159,9 +162,10 @@ def test_one_that_raises_is_counted_logged_once_and_turned_off(folder):
 def run(folder, *arguments, **environment):
     command = [sys.executable, "-P", "-m", "fedcore.cli.main", "run", "job.yaml", "--json", "-q", "--no-report", *arguments]
     kept = {key: value for key, value in os.environ.items() if not key.startswith(("FEDCORE_", "MLFLOW_"))}
-    return warm.run(command, cwd=folder, env=kept | environment, capture_output=True, text=True, timeout=LIMIT_SECONDS)
+    return warm.run(command, cwd=folder, env=kept | environment, capture_output=True, text=True, timeout=HANG_SECONDS)
 
 
+@pytest.mark.slow
 def test_one_that_blocks_for_ever_fails_no_run(folder):
     done = run(folder, "--run-dir", "blocked", "--tracker", "own_trackers:Blocks", PYTHONPATH=import_path(folder))
     assert done.returncode == 0, done.stderr
@@ -170,6 +174,7 @@ def test_one_that_blocks_for_ever_fails_no_run(folder):
     assert "tracker_not_told tracker=own_trackers:Blocks calls=5" in log
 
 
+@pytest.mark.slow
 def test_a_resumed_run_goes_on_in_the_same_mlflow_run(tmp_path):
     """In a process of its own: MLflow keeps global state, and warns of what this project does not do."""
     code = f"""
@@ -184,7 +189,7 @@ for resume in (0, 1):
 tracker.on_run_end({{"phase": "Failed", "reason": "QuorumLost", "message": "too few"}})
 """
     environment = {**os.environ, "MLFLOW_TRACKING_URI": f"file:{tmp_path}/mlruns", "MLFLOW_ALLOW_FILE_STORE": "true"}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=LIMIT_SECONDS)
+    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     renamed, metric = sorted((tmp_path / "mlruns").glob("*/*/metrics/*"))
     assert (renamed.name, metric.name) == ("a_f1_5", "accuracy"), "MLflow refuses some names"
@@ -192,6 +197,7 @@ tracker.on_run_end({{"phase": "Failed", "reason": "QuorumLost", "message": "too 
     assert "status: 4" in (metric.parents[1] / "meta.yaml").read_text()  # FAILED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "flags", "said"),
     [
@@ -208,13 +214,14 @@ def test_run_refuses_before_it_starts(folder, variables, flags, said):
     assert not (folder / "refused").exists()
 
 
+@pytest.mark.slow
 def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
     (tmp_path / "own_trackers.py").write_text(OWN)
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
     coordinator = start_coordinator(tmp_path, JOB, "--tracker", "own_trackers:Raises")
     try:
         url = f"http://127.0.0.1:{coordinator.metrics_port}/metrics"
-        deadline = time.monotonic() + LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         found = None
         while found != "1.0" and time.monotonic() < deadline:  # its thread makes the call when it comes to it
             text = urllib.request.urlopen(url, timeout=10).read().decode()
@@ -226,12 +233,13 @@ def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
         stop_coordinator(coordinator)
 
 
+@pytest.mark.slow
 def test_one_that_keeps_the_interpreter_does_not_keep_the_process(tmp_path, monkeypatch):
     (tmp_path / "own_trackers.py").write_text(KEEPS)
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
     coordinator = start_coordinator(tmp_path, JOB, "--tracker", "own_trackers:Keeps")
     try:
-        deadline = time.monotonic() + LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         while not (coordinator.run_dir / "blocked").exists():
             assert time.monotonic() < deadline
             time.sleep(0.05)
@@ -245,6 +253,7 @@ def import_path(folder):
     return os.pathsep.join([str(folder), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
+@pytest.mark.slow
 def test_the_coordinator_refuses_before_it_starts(folder):
     command = [
         sys.executable,
@@ -260,6 +269,6 @@ def test_the_coordinator_refuses_before_it_starts(folder):
         "127.0.0.1",
     ]
     environment = {**os.environ, "FEDCORE_TRACKERS": "nothing"}
-    done = warm.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=LIMIT_SECONDS)
+    done = warm.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 2
     assert 'error: --tracker (or FEDCORE_TRACKERS): unknown tracker "nothing"' in done.stderr
