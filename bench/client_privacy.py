@@ -16,7 +16,7 @@ from bench.job import FEDCORE
 from bench.privacy import opacus_epsilon
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import DEFAULT_DELTA
-from fedcore.report.run_directory import LEDGER
+from fedcore.protocol.run_files import LEDGER
 from fedcore.spec.models import API_VERSION, KIND
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_e
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
 from fedcore.protocol.messages import DEFAULT_DELTA
-from fedcore.report.run_directory import MODEL
+from fedcore.protocol.run_files import MODEL
 from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, Work
 from fedcore.tasks.mnist.cnn import task as mnist_task
 

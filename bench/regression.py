@@ -22,7 +22,7 @@ from lifelines import CoxPHFitter
 from bench.figures import tell
 from bench.heart import HOSPITALS
 from bench.job import FEDCORE
-from fedcore.report.run_directory import EVENTS, MODEL, RESULTS
+from fedcore.protocol.run_files import EVENTS, MODEL, RESULTS
 from fedcore.spec import API_VERSION, KIND
 
 _COLUMNS = ["age", "sex", "cp", "trestbps", "chol", "fbs", "restecg", "thalach", "exang", "oldpeak", "slope", "ca", "thal", "num"]

@@ -25,7 +25,7 @@ from bench.figures import machine, tell
 from bench.job import echo_job, start_coordinator, start_workers
 from bench.wire import Relay
 from fedcore.protocol.events import UpdateReceived
-from fedcore.report.run_directory import MODEL
+from fedcore.protocol.run_files import MODEL
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -24,7 +24,8 @@ from bench.figures import cpu_seconds, family_mb, machine, spread, tell
 from bench.job import FEDCORE, ROOT
 from bench.small_clients import BATCH, WARM_UP, images, network, sgd, sizes, train_epoch
 from fedcore.protocol.events import CheckpointWritten, ClientsUnbatched, RoundOpened
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_events
 from fedcore.tasks.torch import TorchTask
 
 if TYPE_CHECKING:

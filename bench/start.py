@@ -16,7 +16,8 @@ from typing import Any
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE
 from fedcore.protocol.events import RoundOpened
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_events
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1

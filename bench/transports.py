@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE, ROOT
 from fedcore.protocol.events import Event, RoundClosed, RunFinished, UpdateReceived, VersionEvaluated
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

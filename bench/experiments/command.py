@@ -121,7 +121,7 @@ def _run(experiment: Experiment) -> None:
         print(f"error: {' and '.join(missing)} not installed; {INSTALL_HINT}", file=sys.stderr)
         raise typer.Exit(_USAGE)
     from bench.experiments.runner import FIGURE, RESULTS, run_experiment
-    from fedcore.report.run_directory import REPORT
+    from fedcore.protocol.run_files import REPORT
     from fedcore.text import count
 
     done = run_experiment(experiment, Path("experiments"))

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias
 
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.report.run_directory import ROUNDS, UPDATES
+from fedcore.protocol.run_files import ROUNDS, UPDATES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

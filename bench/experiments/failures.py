@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, ClassVar
 
 from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, per_point, wrong_end
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import worker_name
 from fedcore.spec import Quorum
 from fedcore.spec.quorum import required
-from fedcore.supervision.fault_injection import Kill, worker_name
+from fedcore.supervision.fault_injection import Kill
 from fedcore.text import count
 
 if TYPE_CHECKING:

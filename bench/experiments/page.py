@@ -6,8 +6,8 @@ import shlex
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.reasons import Phase
+from fedcore.protocol.run_files import JOB
 from fedcore.report.html_page import Page, Table, picture, span
-from fedcore.report.run_directory import JOB
 from fedcore.text import count
 
 if TYPE_CHECKING:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, ClassVar
 
 from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, shipped_digits, wrong_end
 from fedcore.protocol.reasons import Result
+from fedcore.protocol.run_files import worker_name
 from fedcore.report.tables import quantile
-from fedcore.supervision.fault_injection import Slow, worker_name
+from fedcore.supervision.fault_injection import Slow
 from fedcore.text import count
 
 if TYPE_CHECKING:

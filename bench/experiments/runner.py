@@ -23,7 +23,8 @@ from bench.experiments.experiment import EndedRun
 from bench.experiments.page import arguments, experiment_page
 from fedcore.files.sync import write_atomically
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.report.run_directory import JOB, REPORT, new_run_dir
+from fedcore.protocol.run_files import JOB, REPORT
+from fedcore.report.run_directory import new_run_dir
 from fedcore.supervision.processes import COMMAND, child_environment
 from fedcore.supervision.signals import delay_interrupt, interruptible
 from fedcore.text import count

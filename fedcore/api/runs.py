@@ -29,20 +29,8 @@ from fedcore.files.sync import write_atomically
 from fedcore.flower.detection import is_flower_app
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.report.run_directory import (
-    BEST_MODEL,
-    EVENTS,
-    JOB,
-    MODEL,
-    REPORT,
-    RESULTS,
-    TASK_CHECKSUM,
-    RunDirectoryError,
-    find_process,
-    open_run_directory,
-    read_end,
-    read_events,
-)
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, REPORT, RESULTS, TASK_CHECKSUM
+from fedcore.report.run_directory import RunDirectoryError, find_process, open_run_directory, read_end, read_events
 from fedcore.report.tables import Tables, metric_columns, with_all_columns
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_job, load_job, read_job

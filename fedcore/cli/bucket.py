@@ -8,7 +8,8 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from fedcore.object_storage.errors import BucketError
-from fedcore.report.run_directory import SUMMARY, VERSIONS, read_run_id
+from fedcore.protocol.run_files import SUMMARY, VERSIONS
+from fedcore.report.run_directory import read_run_id
 from fedcore.report.write_report import NoRunError
 
 if TYPE_CHECKING:

@@ -20,7 +20,8 @@ from fedcore.local.resume import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
-from fedcore.report.run_directory import EVENTS, JOB, LOGS, find_process, read_events
+from fedcore.protocol.run_files import EVENTS, JOB, LOGS
+from fedcore.report.run_directory import find_process, read_events
 from fedcore.report.summary import describe_caveats
 from fedcore.report.write_report import read_summary
 from fedcore.spec.loading import load_job

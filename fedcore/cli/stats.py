@@ -11,7 +11,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
 from fedcore.cli.report import find_run
-from fedcore.report.run_directory import EVENTS, MODEL
+from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.report.write_report import NoRunError
 from fedcore.tasks.schema import Schema
 from fedcore.tasks.statistics.summary import summarize

@@ -46,12 +46,8 @@ from fedcore.process.log import log_event, log_failure
 from fedcore.process.options import is_loopback
 from fedcore.protocol.events import CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.report.run_directory import (
-    JOB,
-    LEDGER,
-    RESULTS,
-    SPOOL,
-    STATE,
     RunCompleteError,
     RunDirectoryLockedError,
     RunMismatchError,

@@ -11,15 +11,8 @@ from fedcore.engine.messages import JobEnd
 from fedcore.files.fingerprint import hash_file
 from fedcore.process.log import log_event
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.report.run_directory import (
-    EVENTS,
-    MODEL,
-    SUMMARY,
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    write_json,
-)
+from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
+from fedcore.report.run_directory import publish_best_version, publish_newest_version, read_events, write_json
 from fedcore.report.summary import End, summarize
 from fedcore.report.trackers import Trackers
 from fedcore.spec.status import UNDELIVERED_SITES

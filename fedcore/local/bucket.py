@@ -7,7 +7,8 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from fedcore.object_storage.errors import BucketError
-from fedcore.report.run_directory import STATE, RunDirectoryError, RunMismatchError, check_same_run, open_run_directory
+from fedcore.protocol.run_files import STATE
+from fedcore.report.run_directory import RunDirectoryError, RunMismatchError, check_same_run, open_run_directory
 
 if TYPE_CHECKING:
     from pathlib import Path

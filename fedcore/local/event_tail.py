@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.files.sync import sync_file
-from fedcore.report.run_directory import EVENTS, read_event
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_event
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -8,7 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.report.run_directory import COMMAND_LINE, write_json
+from fedcore.protocol.run_files import COMMAND_LINE
+from fedcore.report.run_directory import write_json
 from fedcore.views.final_message import short
 
 if TYPE_CHECKING:

@@ -32,21 +32,11 @@ from fedcore.protocol.events import (
     current_time,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.report.run_directory import (
-    EVENTS,
-    JOB_INPUT,
-    STATE,
-    SUMMARY,
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    rebuild_tables,
-    reopen_run,
-    write_json,
-)
+from fedcore.protocol.run_files import EVENTS, JOB_INPUT, STATE, SUMMARY, worker_name
+from fedcore.report.run_directory import publish_best_version, publish_newest_version, read_events, rebuild_tables, reopen_run, write_json
 from fedcore.report.summary import summarize
 from fedcore.spec import local_tls
-from fedcore.supervision.fault_injection import COORDINATOR, Faults, worker_name
+from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import JobFinished, SendSignal, StartProcess, StopRequested, Supervisor, TimePassed, WriteJobInput
 

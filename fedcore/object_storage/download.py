@@ -13,21 +13,8 @@ from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.errors import BucketError
 from fedcore.object_storage.manifest import PARTS, Manifest, leading_parts, size_of, stored_files
 from fedcore.process.log import log_event
-from fedcore.report.run_directory import (
-    BEST_MODEL,
-    EVENTS,
-    JOB,
-    LEDGER,
-    MODEL,
-    RESULTS,
-    RETAINED,
-    SUMMARY,
-    VERSIONS,
-    publish_best_version,
-    publish_newest_version,
-    read_events,
-    rebuild_tables,
-)
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, LEDGER, MODEL, RESULTS, RETAINED, SUMMARY, VERSIONS
+from fedcore.report.run_directory import publish_best_version, publish_newest_version, read_events, rebuild_tables
 from fedcore.report.summary import summarize
 
 if TYPE_CHECKING:

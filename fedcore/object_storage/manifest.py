@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.files.checksums import dump_checked, load_checked
 from fedcore.object_storage.errors import BucketError
-from fedcore.report.run_directory import EVENTS, JOB, LEDGER, RESULTS, RETAINED, SUM, SUMMARY, VERSIONS
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, RETAINED, SUM, SUMMARY, VERSIONS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

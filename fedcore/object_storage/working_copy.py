@@ -34,21 +34,8 @@ from fedcore.object_storage.manifest import (
     stored_files,
 )
 from fedcore.process.log import log_event
-from fedcore.report.run_directory import (
-    BEST_MODEL,
-    EVENTS,
-    JOB,
-    MODEL,
-    RESULTS,
-    ROUNDS,
-    SUMMARY,
-    UPDATES,
-    VERSIONS,
-    RunMismatchError,
-    check_same_job,
-    publish_newest_version,
-    read_run_id,
-)
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, ROUNDS, SUMMARY, UPDATES, VERSIONS
+from fedcore.report.run_directory import RunMismatchError, check_same_job, publish_newest_version, read_run_id
 from fedcore.spec.loading import InvalidJobError, load_job
 
 if TYPE_CHECKING:

@@ -36,10 +36,10 @@ from fedcore.files.sync import write_atomically
 from fedcore.process.log import log_event, log_failure
 from fedcore.protocol.messages import MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import SPOOL, VERSIONS
 from fedcore.protocol.strategy import DECLINED
 from fedcore.relay.counted import CountedUpdates
 from fedcore.relay.engine import RelayEngine
-from fedcore.report.run_directory import SPOOL, VERSIONS
 from fedcore.spec import Spec
 from fedcore.tensors.errors import WeightsFormatError
 from fedcore.tensors.request import ADDITIVE, RequestFile, model_file

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from fedcore.protocol.run_files import JOB
 from fedcore.report.html_page import Page, Table, number, picture, size, span
-from fedcore.report.run_directory import JOB
 from fedcore.report.summary import metric_source
 from fedcore.report.tables import quantile
 from fedcore.report.write_report import read_history, read_summary

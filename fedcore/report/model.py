@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from fedcore.protocol.run_files import BEST_MODEL, MODEL
 from fedcore.report.html_page import Headline, Section, Table, picture
-from fedcore.report.run_directory import BEST_MODEL, MODEL
 from fedcore.report.sites import SiteResults, with_global_result
 from fedcore.report.summary import describe_best_coverage, metric_source
 from fedcore.spec.main_metric import TEST_PREFIX, main_first

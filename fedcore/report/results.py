@@ -11,8 +11,8 @@ import re
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from fedcore.protocol.run_files import RESULTS
 from fedcore.report.html_page import Picture, Section, Table, number, size
-from fedcore.report.run_directory import RESULTS
 from fedcore.text import printable
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Run directories: file names, atomic writes, locks, and which directory a job may use.
+"""Run directories: atomic writes, locks, and which directory a job may use.
 
 A directory has one writer at a time. Locks are released when their process exits, even after a crash. A run can only be
 continued by the same job.
@@ -32,6 +32,18 @@ from fedcore.protocol.events import (
     parse_event,
 )
 from fedcore.protocol.reasons import EARLY_STOPS, Phase
+from fedcore.protocol.run_files import (
+    BEST_MODEL,
+    EVENTS,
+    JOB,
+    LOGS,
+    MODEL,
+    RETAINED,
+    ROUNDS,
+    SUMMARY,
+    UPDATES,
+    VERSIONS,
+)
 from fedcore.protocol.strategy import NOTES
 from fedcore.report.run_state import RunState
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
@@ -95,33 +107,6 @@ def find_process(run_dir: Path) -> int | None:
                     if lock.samefile(file.path):
                         return process
     return None
-
-
-JOB = "job.yaml"
-JOB_INPUT = "job-input.json"
-"""Input for a running coordinator: the spec, workers that will not return, and a request to end the job."""
-COMMAND_LINE = "command.json"
-"""Arguments and working directory of ``fedcore run``."""
-TASK_CHECKSUM = "task.sha256"
-"""Checksum of the code with which ``fedcore.run`` started the run."""
-EVENTS = "events.jsonl"
-ROUNDS = "rounds.csv"
-UPDATES = "updates.csv"
-SUMMARY = "summary.json"
-MODEL = "model.safetensors"
-BEST_MODEL = "best.safetensors"
-VERSIONS = "versions"
-RETAINED = "retained"
-"""Folder in `VERSIONS` for older global models that are still needed, such as the best one."""
-RESULTS = "results"
-"""Folder for the files that a strategy writes."""
-SPOOL = "spool"
-SUM = "masked-sum"
-LEDGER = "privacy.ledger"
-LOGS = "logs"
-STATE = "state"
-PLOTS = "plots"
-REPORT = "report.html"
 
 
 def new_run_dir(base: Path, job_name: str, now: datetime) -> Path:

@@ -7,10 +7,10 @@ from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
 from fedcore.report.history import FAULTS
 from fedcore.report.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.report.model import model_plots, model_sections
-from fedcore.report.run_directory import EVENTS, ROUNDS, UPDATES
 from fedcore.report.summary import describe_caveats
 from fedcore.report.tables import metric_columns
 

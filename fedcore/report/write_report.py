@@ -12,20 +12,9 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore.files.sync import write_atomically
+from fedcore.protocol.run_files import EVENTS, JOB, PLOTS, REPORT, SUMMARY
 from fedcore.report.history import RunHistoryBuilder
-from fedcore.report.run_directory import (
-    COORDINATOR_LOCK,
-    EVENTS,
-    JOB,
-    PLOTS,
-    REPORT,
-    RUNNER_LOCK,
-    SUMMARY,
-    lock_run_dir,
-    read_events,
-    rebuild_tables,
-    write_json,
-)
+from fedcore.report.run_directory import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir, read_events, rebuild_tables, write_json
 from fedcore.report.summary import summarize
 
 if TYPE_CHECKING:

@@ -30,7 +30,8 @@ from fedcore.process.options import ProcessOptions
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH
 from fedcore.protocol.reasons import Phase
-from fedcore.report.run_directory import MODEL, STATE, write_json
+from fedcore.protocol.run_files import MODEL, STATE
+from fedcore.report.run_directory import write_json
 from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_approved_files
 from fedcore.sites.identity import prove_identity
 from fedcore.sites.offers import DELIVERING, Offer, SiteReport, read_offers

@@ -23,11 +23,6 @@ _UNKNOWN_ROUND_SECONDS = 0.2
 """Assumed duration of the first round."""
 
 
-def worker_name(index: int) -> str:
-    """Return the name of the worker at an index."""
-    return f"worker-{index}"
-
-
 @dataclass(frozen=True, slots=True)
 class Kill:
     """Kill a process in a round: a worker when it has received its task, an evaluator at the start, the coordinator at a random time."""

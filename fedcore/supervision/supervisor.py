@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, after_end
 from fedcore.protocol.events import CoordinatorExited, CoordinatorGaveUp, Notice, WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import worker_name
 from fedcore.report.summary import End
-from fedcore.supervision.fault_injection import COORDINATOR, worker_name
+from fedcore.supervision.fault_injection import COORDINATOR
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,7 +7,7 @@ import io
 from typing import TYPE_CHECKING, Any
 
 from fedcore.files.sync import write_atomically
-from fedcore.report.run_directory import PLOTS, REPORT
+from fedcore.protocol.run_files import PLOTS, REPORT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

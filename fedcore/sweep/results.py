@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.events import RolledBack, VersionEvaluated
 from fedcore.protocol.reasons import Phase
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_events
 from fedcore.report.run_state import RunState
 from fedcore.report.summary import describe_caveats, metric_source
 from fedcore.report.write_report import read_summary

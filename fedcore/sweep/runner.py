@@ -15,7 +15,8 @@ from fedcore.local.ports import METRICS_PORT, RPC_PORT, reserve
 from fedcore.local.resume import save_command
 from fedcore.local.runner import Plan, run_job
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.report.run_directory import EVENTS, JOB, RunDirectoryError, open_run_directory, read_end, write_json
+from fedcore.protocol.run_files import EVENTS, JOB
+from fedcore.report.run_directory import RunDirectoryError, open_run_directory, read_end, write_json
 from fedcore.spec.loading import InvalidJobError, load_job
 from fedcore.sweep.errors import SweepError
 from fedcore.sweep.inputs import read_inputs

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LOGS, MODEL, RESULTS, ROUNDS, STATE, SUMMARY, UPDATES
 from fedcore.report.results import result_files, result_tables
-from fedcore.report.run_directory import BEST_MODEL, EVENTS, LOGS, MODEL, RESULTS, ROUNDS, STATE, SUMMARY, UPDATES
 from fedcore.report.summary import describe_best_coverage, describe_caveats, metric_source
 from fedcore.spec.main_metric import leading_metric, main_first
 from fedcore.text import count, first_names, metric_value, printable

@@ -33,8 +33,8 @@ from fedcore.protocol.events import (
     format_time,
 )
 from fedcore.protocol.reasons import Outcome, Phase, Result
+from fedcore.protocol.run_files import REPORT
 from fedcore.report.history import describe_incident
-from fedcore.report.run_directory import REPORT
 from fedcore.report.sites import comparison_tables, with_global_result
 from fedcore.report.summary import metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first

@@ -38,9 +38,9 @@ from fedcore.protocol.events import (
     WorkerWaiting,
 )
 from fedcore.protocol.reasons import Outcome, Result
+from fedcore.protocol.run_files import worker_name
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
-from fedcore.supervision.fault_injection import worker_name
 from fedcore.text import count
 from fedcore.views.explanations import EXIT_CODES
 

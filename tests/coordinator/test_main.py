@@ -27,8 +27,9 @@ from fedcore.coordinator.storage.event_log import EventLog, append_missing_event
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.report.run_directory import EVENTS, lock_run_dir, read_events
-from fedcore.report.run_directory import JOB as JOB_FILE
+from fedcore.protocol.run_files import EVENTS
+from fedcore.protocol.run_files import JOB as JOB_FILE
+from fedcore.report.run_directory import lock_run_dir, read_events
 from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.safetensors_header import Layout, Tensor, header_size
 from fedcore.version import build_version

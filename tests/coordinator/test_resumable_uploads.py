@@ -15,7 +15,7 @@ import xxhash
 from safetensors.numpy import load, save
 
 from fedcore.coordinator.server.limits import Limits
-from fedcore.report.run_directory import SPOOL
+from fedcore.protocol.run_files import SPOOL
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
 
 WORKERS = Limits().upload_slots + 2

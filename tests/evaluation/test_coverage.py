@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
+from fedcore.protocol.run_files import EVENTS
 from fedcore.report.history import RunHistoryBuilder
 from fedcore.report.model import model_sections
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.report.run_directory import read_events
 from fedcore.tasks import Evaluated, Trained
 from fedcore.views.final_message import closing
 from tests.reference.harness import run_job

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from fedcore.protocol.run_files import EVENTS
 from fedcore.report.history import RunHistoryBuilder
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.report.run_directory import read_events
 from fedcore.report.run_page import run_page
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.storage import bucket_storage
 from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.manifest import MANIFEST, PARTS, Manifest
-from fedcore.report.run_directory import EVENTS, MODEL, SUMMARY
+from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from support.coordinator import KEY, Coordinator, Worker, model, until
 from support.json_lines import read_json_lines
 

@@ -20,7 +20,7 @@ from fedcore.cli import report, runs
 from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.object_storage.manifest import PARTS, Manifest
-from fedcore.report.run_directory import EVENTS, MODEL, SUM, SUMMARY
+from fedcore.protocol.run_files import EVENTS, MODEL, SUM, SUMMARY
 from support.coordinator import FEDCORE, until
 from support.json_lines import read_json_lines
 from support.runs import JOB, TASK, Runs

@@ -16,7 +16,8 @@ from fedcore.object_storage.download import download_run
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.object_storage.manifest import MANIFEST, PARTS, Manifest, stored_files
 from fedcore.object_storage.working_copy import WorkingCopy
-from fedcore.report.run_directory import EVENTS, JOB, LEDGER, MODEL, STATE, SUMMARY, VERSIONS, RunDirectoryError
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, MODEL, STATE, SUMMARY, VERSIONS
+from fedcore.report.run_directory import RunDirectoryError
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
 from support.checkpoints import write_checkpoint

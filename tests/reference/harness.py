@@ -50,9 +50,10 @@ from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
 from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
-from fedcore.report.run_directory import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY, check_same_run, read_end, read_event
+from fedcore.report.run_directory import check_same_run, read_end, read_event
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.strategy.server import answer
 from fedcore.transport.errors import HttpStatusError, TransientError

@@ -11,11 +11,11 @@ import pytest
 
 from fedcore.cli.compare import compare
 from fedcore.cli.report import find_run
+from fedcore.protocol.run_files import EVENTS
 from fedcore.report.compare import compare_page, compare_tables, read_runs, titles
 from fedcore.report.html_page import render
 from fedcore.report.plots import draw_compared, style
 from fedcore.report.plots.comparison import lines
-from fedcore.report.run_directory import EVENTS
 from support.browser import references
 from support.events import make_event
 

@@ -11,9 +11,10 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.protocol.run_files import EVENTS
 from fedcore.report import plots
 from fedcore.report.plots import PLOTS as OPERATIONS
-from fedcore.report.run_directory import EVENTS, lock_run_dir
+from fedcore.report.run_directory import lock_run_dir
 from fedcore.report.write_report import NoRunError, check_run_dir, locked, read_history, rebuild, write_report
 from support.browser import opened, references
 from support.events import START

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.report.run_directory import EVENTS, RESULTS
+from fedcore.protocol.run_files import EVENTS, RESULTS
 from fedcore.report.write_report import rebuild, write_report
 from fedcore.views.final_message import closing
 from support.browser import references

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fedcore.report.run_directory import EVENTS
+from fedcore.protocol.run_files import EVENTS
 from fedcore.report.run_state import RunState
 from fedcore.report.write_report import read_history, read_summary
 from support.events import make_event

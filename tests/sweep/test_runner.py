@@ -5,7 +5,8 @@ from functools import partial
 
 import pytest
 
-from fedcore.report.run_directory import EVENTS, JOB, write_json
+from fedcore.protocol.run_files import EVENTS, JOB
+from fedcore.report.run_directory import write_json
 from fedcore.spec.loading import dump_job, load_job
 from fedcore.sweep.errors import SweepError
 from fedcore.sweep.grid import expand

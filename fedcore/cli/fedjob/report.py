@@ -19,8 +19,9 @@ from fedcore.cli.fedjob.snapshot import metric_values, number
 from fedcore.cli.fedjob.status_events import evaluation
 from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.protocol.reasons import Outcome, Phase
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY
 from fedcore.report.history import RunHistory
-from fedcore.report.run_directory import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY, RunDirectoryLockedError, read_run_id, write_json
+from fedcore.report.run_directory import RunDirectoryLockedError, read_run_id, write_json
 from fedcore.report.tables import ROUND_COLUMNS
 from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw, locked, rebuild, write_pages, write_report
 from fedcore.text import count, first_names

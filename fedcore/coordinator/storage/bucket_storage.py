@@ -19,7 +19,8 @@ from fedcore.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.object_storage.manifest import STORED
 from fedcore.object_storage.working_copy import WorkingCopy
 from fedcore.process.log import log_event
-from fedcore.report.run_directory import MODEL, RESULTS, SUM, VERSIONS, count_continuations
+from fedcore.protocol.run_files import MODEL, RESULTS, SUM, VERSIONS
+from fedcore.report.run_directory import count_continuations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -29,8 +29,9 @@ import xxhash
 from fedcore.coordinator.errors import StartupError
 from fedcore.files.checksums import checksum_file, dump_checked
 from fedcore.files.sync import link_or_copy, sync_data, sync_directory, sync_file
+from fedcore.protocol.run_files import RETAINED
 from fedcore.protocol.strategy import NOTES
-from fedcore.report.run_directory import RETAINED, read_checkpoint_state
+from fedcore.report.run_directory import read_checkpoint_state
 from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
 from fedcore.version import build_version
 

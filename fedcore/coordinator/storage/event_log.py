@@ -25,7 +25,8 @@ from fedcore.protocol.events import (
     parse_event,
 )
 from fedcore.protocol.reasons import Result
-from fedcore.report.run_directory import EVENTS, TableFiles, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import TableFiles, read_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

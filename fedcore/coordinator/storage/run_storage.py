@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
-from fedcore.report.run_directory import SUM, VERSIONS
+from fedcore.protocol.run_files import SUM, VERSIONS
 
 if TYPE_CHECKING:
     from pathlib import Path

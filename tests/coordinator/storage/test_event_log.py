@@ -11,7 +11,8 @@ from contextlib import suppress
 import pytest
 
 from fedcore.coordinator.storage.event_log import EventLog
-from fedcore.report.run_directory import EVENTS, read_events
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import read_events
 from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, Tables
 from support.events import make_event
 

@@ -11,7 +11,8 @@ from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage import event_log
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
-from fedcore.report.run_directory import EVENTS, RunMismatchError, read_events, reopen_run
+from fedcore.protocol.run_files import EVENTS
+from fedcore.report.run_directory import RunMismatchError, read_events, reopen_run
 from fedcore.report.run_state import RunState
 from fedcore.report.summary import describe_caveats, summarize
 from tests.reference.compare import assert_same_tensors
