@@ -21,12 +21,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedcore.api.errors import RunError
 from fedcore.api.task_module import MODULE, STRATEGY_MODULE, task_module
-from fedcore.cli import runs as commands
-from fedcore.cli.report import current_summary, find_run
-from fedcore.cli.validate import find_job_file
 from fedcore.files.project import project_digest
 from fedcore.files.sync import write_atomically
 from fedcore.flower.detection import is_flower_app
+from fedcore.local.job_files import find_job_file
+from fedcore.local.runs import current_summary, find_run, follow, stop
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, REPORT, RESULTS, TASK_CHECKSUM
@@ -191,7 +190,7 @@ class Run:
             The run has failed or was stopped.
         """
         try:
-            summary = commands.follow(self.run_dir)
+            summary = follow(self.run_dir)
         except KeyboardInterrupt:
             self.stop()
             raise
@@ -202,7 +201,7 @@ class Run:
 
     def stop(self) -> None:
         """Stop the run, and wait until it has ended. It can be resumed from its directory."""
-        commands.stop(str(self.run_dir))
+        stop(str(self.run_dir))
 
     @property
     def summary(self) -> dict[str, Any]:

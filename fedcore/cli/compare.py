@@ -6,8 +6,8 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from fedcore.cli.report import find_run
 from fedcore.files.sync import write_atomically
+from fedcore.local.runs import find_run
 from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw
 from fedcore.views.terminal import align
 

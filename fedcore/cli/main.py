@@ -368,7 +368,7 @@ def stop(run: _Latest = "latest") -> None:
 
     This is the same as Ctrl-C in its terminal. To resume the run, pass its directory to fedcore run --run-dir.
     """
-    from fedcore.cli.runs import stop as stop_now
+    from fedcore.local.runs import stop as stop_now
 
     with _finding_run():
         raise typer.Exit(stop_now(run))

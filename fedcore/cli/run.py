@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import psutil
 
-from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory, find_job_file, read_project
+from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory
 from fedcore.local.bucket import open_working_copy
+from fedcore.local.job_files import find_job_file, read_project
 from fedcore.local.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore.local.resume import resume_command, save_command
 from fedcore.local.runner import Plan, run_job

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import sys
-import time
 from datetime import UTC, datetime
 from http.client import HTTPException
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 from urllib.request import ProxyHandler, build_opener
 
-from fedcore.cli.bucket import S3, download
-from fedcore.cli.report import find_run
-from fedcore.local.event_tail import EventTail
+from fedcore.local.download import S3, download
 from fedcore.local.resume import resume_command
+from fedcore.local.runs import find_run, follow, job_size, while_running
 from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
@@ -28,17 +24,14 @@ from fedcore.spec.loading import load_job
 from fedcore.text import first_names
 from fedcore.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.views.final_message import closing, describe_best, describe_metrics, explain_end, short
-from fedcore.views.live_state import LiveState, describe_clients
-from fedcore.views.selection import make_view
+from fedcore.views.live_state import LiveState
 from fedcore.views.terminal import align, wrapped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from fedcore.spec import FederatedJob, Quorum
+    from fedcore.spec import FederatedJob
 
-_LOOK_SECONDS = 0.2
-_STOP_SECONDS = 60.0
 _ANSWER_SECONDS = 10.0
 _FAILED = 1
 
@@ -64,25 +57,6 @@ def watch(run: str, *, log_format: Literal["text", "json"]) -> int:
     summary = follow(find_run(run), log_format=log_format)
     print("\n".join(closing(summary, [])))
     return int(summary["exit_code"])
-
-
-def follow(run_dir: Path, *, log_format: Literal["text", "json"] = "text") -> dict[str, Any]:
-    """Show a run until it ends, and return its summary."""
-    tail = EventTail(run_dir, from_start=True)
-    job = load_job(run_dir / JOB)
-    past = tail.read()
-    page = next((f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), "")
-    extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
-    subtitle = " · ".join(describe_clients(job.spec.simulation))
-    evaluators = job.spec.workers.evaluators
-    with make_view(job.metadata.name, *_size(job), evaluators=evaluators, subtitle=subtitle, log_format=log_format, extras=extras) as view:
-        for event in past:
-            view.event(event)
-        for _ in _while_running(run_dir):
-            for event in tail.read():
-                view.event(event)
-            view.refresh()
-    return read_summary(run_dir)
 
 
 def why(run: str) -> int:
@@ -132,7 +106,7 @@ def _why_in_bucket(url: str) -> int:
 
 def _problems(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     """Yield the problems that block a running job."""
-    state, address = LiveState.begin(*_size(job), evaluators=job.spec.workers.evaluators), ""
+    state, address = LiveState.begin(*job_size(job), evaluators=job.spec.workers.evaluators), ""
     for event in read_events(run_dir / EVENTS):
         state.feed(event)
         address = event.metrics if isinstance(event, Listening) else address
@@ -156,15 +130,11 @@ def _read_progress(address: str) -> Progress | None:
         return None
 
 
-def _size(job: FederatedJob) -> tuple[int, int, Quorum]:
-    return job.spec.rounds, job.spec.workers.replicas, job.spec.quorum
-
-
 def logs(run: str, *, role: str | None, indexes: Sequence[int], tail: int | None, follow: bool) -> int:
     """Print the logs of a run's processes, prefixing each line with the process name."""
     folder = find_run(run) / LOGS
     printed: dict[Path, int] = {}
-    for _ in _while_running(folder.parent) if follow else [None]:
+    for _ in while_running(folder.parent) if follow else [None]:
         for file in sorted(folder.glob("*.log"), key=lambda file: (len(file.stem), file.stem)):
             kind, _, index = file.stem.partition("-")
             if (role is not None and kind != role) or (indexes and (not index or int(index) not in indexes)):
@@ -184,30 +154,3 @@ def logs(run: str, *, role: str | None, indexes: Sequence[int], tail: int | None
         print(f"{short(folder)} has no such log; it has {others}", file=sys.stderr)
         return _FAILED
     return 0
-
-
-def stop(run: str) -> int:
-    """Stop a run and wait for it to end. It can be resumed later."""
-    run_dir = find_run(run)
-    process = find_process(run_dir)
-    if process is None:
-        print(f"{short(run_dir)} is not running", file=sys.stderr)
-        return 0
-    os.kill(process, signal.SIGTERM)
-    deadline = time.monotonic() + _STOP_SECONDS
-    for _ in _while_running(run_dir):
-        if time.monotonic() > deadline:
-            print(
-                f"error: process {process} is still running after {_STOP_SECONDS:.0f} s; stop it with `kill -9 {process}`", file=sys.stderr
-            )
-            return _FAILED
-    print(f"Stopped {short(run_dir)}. `{resume_command(run_dir)}` continues it.")
-    return 0
-
-
-def _while_running(run_dir: Path) -> Iterator[None]:
-    """Yield periodically while a run is in progress, and once more after it ends."""
-    while find_process(run_dir) is not None:
-        yield
-        time.sleep(_LOOK_SECONDS)
-    yield

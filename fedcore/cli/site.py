@@ -92,7 +92,7 @@ def invite(
 
     Also creates the hub's keys and certificate. The invitation contains no secret.
     """
-    from fedcore.cli.validate import find_job_file, read_project
+    from fedcore.local.job_files import find_job_file, read_project
     from fedcore.sites.hub_directory import HubDirectory
     from fedcore.spec.loading import InvalidJobError
 

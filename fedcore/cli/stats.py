@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
-from fedcore.cli.report import find_run
+from fedcore.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.report.write_report import NoRunError
 from fedcore.tasks.schema import Schema

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.cli.run import RunOptions, load_local_job, run_view
-from fedcore.cli.validate import find_job_file
+from fedcore.local.job_files import find_job_file
 from fedcore.protocol.reasons import Phase
 from fedcore.report.write_report import INSTALL_HINT, can_draw
 from fedcore.supervision.signals import interruptible

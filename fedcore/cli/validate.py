@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.flower.detection import PYPROJECT, is_flower_app
-from fedcore.spec.loading import InvalidJobError, Problem, check_draft, read_job, resolved_yaml
+from fedcore.local.job_files import find_job_file, read_project
+from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 from fedcore.tasks.project import find_script
@@ -56,22 +56,6 @@ def validate(paths: Sequence[Path], overrides: Sequence[tuple[str, str]] = (), *
             start = "---\n" if len(paths) > 1 else ""
             print(f"{start}{resolved_yaml(draft, job)}", end="")
     return exit_code
-
-
-def find_job_file(path: Path) -> Path:
-    """Resolve a path to a job file: the file itself, the job.yaml in a folder, or else the pyproject.toml of a Flower app."""
-    if (path / "job.yaml").is_file():
-        return path / "job.yaml"
-    return path / PYPROJECT if is_flower_app(path / PYPROJECT) else path
-
-
-def read_project(path: Path, overrides: Sequence[tuple[str, str]] = (), *, simulated: bool = False) -> Draft:
-    """Read a job file like `fedcore.spec.loading.read_job`, or derive the job of a Flower app, which may be going to be ``simulated``."""
-    if not is_flower_app(path):
-        return read_job(path, overrides)
-    from fedcore.flower.job import read_flower_app
-
-    return read_flower_app(path, overrides, simulated=simulated)
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.cli.validate import find_job_file, read_project
 from fedcore.flower.errors import FlowerAppError
 from fedcore.flower.project import FlowerProject, check_flwr_version, node_config
+from fedcore.local.job_files import find_job_file, read_project
 from fedcore.spec.loading import InvalidJobError
 from fedcore.tasks.errors import InvalidParameterError
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.cli.compare import compare
-from fedcore.cli.report import find_run
+from fedcore.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS
 from fedcore.report.compare import compare_page, compare_tables, read_runs, titles
 from fedcore.report.html_page import render

@@ -12,12 +12,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedcore.cli.bucket import download
 from fedcore.cli.fedjob.errors import USAGE, CommandError
 from fedcore.cli.fedjob.fetch import fetch, open_reader, retained_runs
 from fedcore.cli.fedjob.snapshot import metric_values, number
 from fedcore.cli.fedjob.status_events import evaluation
 from fedcore.cli.fedjob.watcher import JobSource
+from fedcore.local.download import download
 from fedcore.protocol.reasons import Outcome, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY
 from fedcore.report.history import RunHistory
