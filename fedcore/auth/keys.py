@@ -19,7 +19,7 @@ import re
 import secrets
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -28,10 +28,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from fedcore.auth.tokens import Identity, create_secret
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
     from pathlib import Path
 
-    from fedcore.spec import Site
 
 PREFIX = "ed25519:"
 NONCE_SECONDS = 60.0
@@ -137,6 +136,26 @@ class Challenge:
     signature: str
 
 
+class KnownSite(Protocol):
+    """What authentication needs to know about a site of a job (`fedcore.spec.Site`)."""
+
+    @property
+    def name(self) -> str:
+        """The site's name."""
+
+    @property
+    def public_key(self) -> str | None:
+        """Its key, or None if the organizer does not have it yet."""
+
+    @property
+    def slots(self) -> Collection[int]:
+        """The indexes of its workers."""
+
+    @property
+    def suspended(self) -> bool:
+        """Whether it is locked out."""
+
+
 class Challenger:
     """Issues and verifies challenges on the coordinator. Unanswered challenges are not stored, so requesting many costs no memory.
 
@@ -167,7 +186,7 @@ class Challenger:
         """Sign a text with the coordinator's key; see the function of this name."""
         return sign(self._key, text)
 
-    def identify(self, token: str, sites: Sequence[Site]) -> Identity | None:
+    def identify(self, token: str, sites: Sequence[KnownSite]) -> Identity | None:
         """Return the worker that a site's token authenticates, or None if the token is invalid, expired or already used (see `accept`)."""
         found = _PROOF.fullmatch(token)
         if found is None:

@@ -8,7 +8,7 @@ from fedcore.baselines.rounds import BaselineComparison
 from fedcore.engine.engine import Engine
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.late_updates import LateUpdates
-from fedcore.engine.features.model_selection import ModelSelection
+from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.share_limit import ShareLimit
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from fedcore.engine.checkpoint import EngineState
+    from fedcore.engine.driver import Driver
     from fedcore.engine.feature import Feature
     from fedcore.privacy.client_level.curator import Curator
     from fedcore.protocol.events import VersionEvaluated
@@ -95,3 +96,9 @@ def build_engine(
     if saved is not None:
         engine.restore(saved, now, lost_seconds, evaluations)
     return engine
+
+
+def model_selection(engine: Driver) -> SelectionState:
+    """Return the best and the latest evaluation of a job. A relay has none."""
+    feature = engine.feature(ModelSelection)
+    return SelectionState() if feature is None else feature.selection

@@ -15,11 +15,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
+from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
-from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.object_storage.errors import BucketError
 from fedcore.privacy.errors import AccountingError
 from fedcore.process.log import log_failure
@@ -395,7 +395,7 @@ class Runtime:
         """Return the progress of the job."""
         engine, now = self.engine, self.now()
         slowest = sorted(self._trips.items(), key=lambda item: -item[1][0])[:3]
-        selection = SelectionState() if (feature := engine.feature(ModelSelection)) is None else feature.selection  # a relay has none
+        selection = model_selection(engine)
         return Progress(
             schema=1,
             uid=self.uid,
