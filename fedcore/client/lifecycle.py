@@ -27,10 +27,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.activity import Abilities, Activity
-    from fedcore.client.options import WorkerOptions
     from fedcore.codecs.codec import Codec
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
-    from fedcore.tasks.task import Context, Task, Weights
+    from fedcore.tasks.task import Task, Weights
     from fedcore.tensors.request import RequestFile
     from fedcore.tensors.weights_file import WeightsFile
 
@@ -138,11 +137,8 @@ class Client:
         self._has_snapshot = self._lost_state = False
 
     @classmethod
-    def of_task(
-        cls, create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, state_dir: Path, pipeline: Pipeline
-    ) -> Self:
-        """Create the user's task, and return a client for it. See `TaskRunner` for the parameters and errors."""
-        runner = TaskRunner(create_task, welcome, options, state_dir, pipeline.rounded)
+    def of_runner(cls, runner: TaskRunner, pipeline: Pipeline, state_dir: Path) -> Self:
+        """Return a client for the user's task."""
         return cls(runner, pipeline, state_dir, runner.state, runner.accepted if runner.wants_accepted else None)
 
     @property

@@ -8,7 +8,6 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from xxhash import xxh3_128_digest
 
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
@@ -18,17 +17,12 @@ from fedcore.client.state_dir import seed_secret
 from fedcore.files.sync import write_atomically
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import LOSS, ClientMetrics
-from fedcore.privacy.budget import BudgetOptions, open_budget, public_count
-from fedcore.privacy.errors import AccountingError
-from fedcore.privacy.metrics import ROC_AUC, as_evaluation
 from fedcore.process.log import log_event, log_failure
-from fedcore.protocol.messages import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.strategy import DECLINED
-from fedcore.tasks.entrypoint import load_entrypoint
-from fedcore.tasks.errors import DeclinedError, EntrypointError, InvalidParameterError, NotPrivateError, TaskSetupError, describe_error
+from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TaskSetupError, describe_error
 from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.progress import report_progress
-from fedcore.tasks.project import is_script
 from fedcore.tasks.seeds import seeded
 from fedcore.tasks.task import Context, RegressionLimits, StatisticsPolicy, Work, creating_task
 from fedcore.tensors.errors import WeightsMismatchError
@@ -41,47 +35,17 @@ if TYPE_CHECKING:
     from pathlib import Path
     from threading import Event
 
-    from numpy.typing import NDArray
-
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import TaskOrder, Welcome
-    from fedcore.tasks.task import Task, Weights
-
-
-def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
-    """Import the callable that creates the task. Random numbers drawn during the import are the same after a restart."""
-    try:
-        if is_script(options.entrypoint):
-            from fedcore.scripts.task import load_script  # other workers start faster without it
-
-            return load_script(options.entrypoint, options.job_dir)
-        with seeded("import", secret=seed_secret(options), inputs=[options.index]):
-            return load_entrypoint(options.entrypoint, options.job_dir)
-    except EntrypointError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)) from error
-
-
-def budget_options(options: WorkerOptions) -> BudgetOptions:
-    """Return the options of a worker's privacy budget.
-
-    Spending is recorded in the dataset's ledger if there is one, and otherwise in a ledger for the site or worker in the state directory.
-    """
-    lasting = None if options.temporary_state else options.state_dir
-    own = None if lasting is None else lasting / f"{options.site or options.display_name}.ledger"
-    return BudgetOptions(
-        ledger=options.privacy_ledger or own,
-        epsilon_ceiling=options.epsilon_ceiling,
-        ceiling_delta=options.ceiling_delta,
-        ceiling_unit=options.ceiling_unit,
-        slots=options.privacy_slots,
-        job=options.job_id or options.job,
-        index=options.index,
-    )
+    from fedcore.tasks.private_steps import PrivateSteps
+    from fedcore.tasks.task import Task, Trained, Weights
 
 
 class TaskRunner:
-    """Creates the user's task, and calls it with seeded random numbers, privacy accounting and error handling.
+    """Creates the user's task, and calls it with seeded random numbers and error handling.
+
+    A job with differential privacy needs the subclass `fedcore.privacy.task_runner.PrivateTaskRunner`.
 
     Parameters
     ----------
@@ -90,7 +54,7 @@ class TaskRunner:
     welcome : Welcome
         The coordinator's answer to the registration, with the job's parameters.
     options : WorkerOptions
-        The worker's options, such as the data directory and the privacy ledger.
+        The worker's options, such as the data directory.
     state_dir : Path
         Folder in which the task keeps its state. It is created if the task asks for it.
     rounded : callable (samples) -> int
@@ -103,6 +67,9 @@ class TaskRunner:
     WorkerExitError
         The task cannot be created, or does not fit the job.
     """
+
+    _EVALUATE = "evaluate"
+    """The task's method for evaluation."""
 
     def __init__(
         self,
@@ -121,8 +88,6 @@ class TaskRunner:
         self._seeds, self._secret = (welcome.seed, index), seed_secret(options, private=welcome.privacy is not None)
         self.state: Weights = {}
         """The task's ``context.state``."""
-        self.record_error: Exception | None = None
-        """The first exception that made the latest private training skip a record."""
         context = _Context(
             state=self.state,
             index=index,
@@ -143,8 +108,6 @@ class TaskRunner:
             self._task = create_task(context)
             counts = self._task.samples() if trains else 0, self._task.eval_samples() if hasattr(self._task, "eval_samples") else 0
             samples, eval_samples = (1 if count is None else int(count) for count in counts)
-            if welcome.privacy is not None and None in counts:
-                raise NotPrivateError("samples() and eval_samples() must return numbers, because the noise is calibrated before training")
             fingerprint = str(self._task.fingerprint()) if hasattr(self._task, "fingerprint") else ""
             batch_size = int(self._task.private_batch_size()) if trains and hasattr(self._task, "private_batch_size") else 0
         if not trains and not (eval_samples > 0 and hasattr(self._task, "evaluate")):
@@ -155,27 +118,15 @@ class TaskRunner:
             if samples == 0:
                 raise EmptyClientError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.NO_DATA))
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
-        plan, patients = welcome.privacy, None
-        evaluate = "evaluate" if plan is None else "evaluate_records"
-        self._eval_records = eval_samples if plan is None or plan.metrics else 0
-        self._eval_patients = None
-        with self._user_code("creating the task"):
-            if plan is not None and self._eval_records > 0 and not hasattr(self._task, evaluate):
-                raise NotPrivateError("privacy.metrics needs the metrics of each record; use PrivateTorchTask, or add evaluate_records()")
-            if plan is not None and plan.unit == "patient":
-                patients = self._number_patients("patients", samples)
-                self._eval_patients = self._number_patients("eval_patients", eval_samples) if self._eval_records > 0 else None
-        with _accounting():
-            self._budget = open_budget(budget_options(options), welcome, samples, batch_size, rounded, patients)
-        if self._budget is not None:
-            samples, eval_samples = self._budget.samples, public_count(max(self._eval_records, 0), self._eval_patients)
+        self._unknown_counts = None in counts
+        samples, eval_samples = self._admit(welcome, options, samples, eval_samples, batch_size, rounded)
         kinds = {TaskKind.INIT, TaskKind.TRAIN} if trains else set()
         if trains and welcome.methods is not None:
             if missing := sorted({*welcome.methods} - {*list_methods(self._task)}):
                 message = f"strategy.methods names {', '.join(missing)}, but the task has no such method with @fedcore.tasks.client_method"
                 raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
             kinds -= set() if hasattr(self._task, "initial_weights") else {TaskKind.INIT}
-        if eval_samples > 0 and hasattr(self._task, evaluate):
+        if eval_samples > 0 and hasattr(self._task, self._EVALUATE):
             kinds.add(TaskKind.EVALUATE)
         self.wants_accepted = getattr(self._task, "accepted", None) is not None
         # The task learns whether its last update was aggregated only from a later order, so make sure that there is one.
@@ -187,7 +138,7 @@ class TaskRunner:
             max(eval_samples, 0),
             frozenset(kinds),
             fingerprint,
-            private=self._budget is not None,
+            private=welcome.privacy is not None,
             samples_unknown=counts[0] is None,
             eval_samples_unknown=counts[1] is None,
         )
@@ -197,14 +148,24 @@ class TaskRunner:
         """The user's task."""
         return self._task
 
-    def _number_patients(self, method: str, records: int) -> NDArray[np.intp]:
-        """Return each record's patient as an index from 0. ``method`` names the task's method that returns the patient IDs."""
-        given = getattr(self._task, method)() if hasattr(self._task, method) else None
-        if given is None or np.shape(given) != (records,):
-            raise NotPrivateError(
-                f"privacy.unit: patient needs one ID for each record; pass {method}= to PrivateTorchTask, or add {method}() to the task"
-            )
-        return np.unique(np.asarray(given), return_inverse=True)[1]
+    def _admit(
+        self,
+        welcome: Welcome,
+        options: WorkerOptions,
+        samples: int,
+        eval_samples: int,
+        batch_size: int,
+        rounded: Callable[[int], int],  # noqa: ARG002 - for the subclass
+    ) -> tuple[int, int]:
+        """Check that job, worker and task agree on differential privacy, and return the numbers of samples to register.
+
+        ``batch_size`` is that of the task's private steps, or 0 if it makes none.
+        """
+        assert welcome.privacy is None, "a private job needs PrivateTaskRunner"
+        if batch_size or options.epsilon_ceiling is not None:
+            message = f"this {'task' if batch_size else 'worker'} trains only with differential privacy; set spec.privacy"
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
+        return samples, eval_samples
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights. With ``order.layout_only``, the tensors are empty, and convey only names, order and roles."""
@@ -234,14 +195,22 @@ class TaskRunner:
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
         """Train from the weights in ``file`` and write the new ones to it; evaluate the global model first if the order requests it.
 
-        If the activity is superseded meanwhile, the caller must discard the report and the file. If the privacy budget is spent, the report
-        declines the round. With a strategy's ``request``, ``file`` is the blank reply to fill in, and the task itself may decline.
+        If the activity is superseded meanwhile, the caller must discard the report and the file. With a strategy's ``request``, ``file`` is
+        the blank reply to fill in, and the task may decline.
         """
+        trained, report = self._train(order, file, activity, request)
+        if trained is None:
+            return report
+        with self._user_code("training"):
+            metrics = read_values(getattr(trained, "metrics", {}))
+            metrics |= {} if (loss := to_number(trained.loss)) is None else {LOSS: loss}
+        return UpdateReport(**(report.model_dump(exclude_unset=True) | ClientMetrics(int(trained.samples), metrics).training_fields()))
+
+    def _train(
+        self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None, private: PrivateSteps | None = None
+    ) -> tuple[Trained | None, UpdateReport]:
+        """Return the task's result, or None if it has declined, and a report without the training's samples and metrics."""
         epochs = order.work.epochs if order.work is not None else 1.0
-        with _accounting():
-            private = None if self._budget is None else self._budget.charge(order.round, epochs)
-        if self._budget is not None and private is None:
-            return _report(order, None, samples=0, declined=BUDGET_SPENT)
         evaluated = None
         # Evaluate on copies, because the task may fine-tune the model first.
         if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:
@@ -251,7 +220,6 @@ class TaskRunner:
             self.state.update(state)
         weights, extra = (file.tensors(), {}) if request is None else request.arguments()
         method, config = ("train", {}) if request is None else (request.call.method, deepcopy(request.call.config))
-        before = None if private is None else xxh3_128_digest(file.body)
         slowdown = _Slowdown(self._slow, activity.superseded)
 
         def superseded() -> bool:
@@ -272,26 +240,13 @@ class TaskRunner:
                 trained = call_method(self._task, method, weights, work, samples) if self._has_strategy else self._task.train(weights, work)
             except DeclinedError as error:
                 log_event("declined", at="warning", round=order.round, method=method, reason=str(error))
-                return _report(order, None, samples=0, declined=f"{DECLINED}: {error}"[:MAX_REASON_CHARS])
-            finally:
-                self.record_error = None if private is None else private.first_error
-                if self.record_error is not None:
-                    log_failure("record_skipped", self.record_error, round=order.round)
+                return None, _report(order, None, samples=0, declined=f"{DECLINED}: {error}"[:MAX_REASON_CHARS])
         slowdown.wait()
         seconds = time.monotonic() - began
         if not activity.superseded.is_set():
             with self._user_code(action):
                 file.overwrite(trained.weights, any_length=request is not None and request.call.any_length, method=method)
-                if private is not None and not private.released and xxh3_128_digest(file.body) != before:
-                    raise NotPrivateError(
-                        "the task changed the model without calling work.private.noisy_mean, so its update has no noise and was not sent"
-                    )
-        if self._budget is not None:  # withhold the loss and the exact sample count, which have no noise
-            return _report(order, evaluated, samples=self._budget.samples, seconds=seconds, epsilon=self._budget.epsilon)
-        with self._user_code("training"):
-            metrics = read_values(getattr(trained, "metrics", {}))
-            metrics |= {} if (loss := to_number(trained.loss)) is None else {LOSS: loss}
-        return _report(order, evaluated, seconds=seconds, **ClientMetrics(int(trained.samples), metrics).training_fields())
+        return trained, _report(order, evaluated, seconds=seconds)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the weights in ``file`` on the validation data."""
@@ -315,21 +270,11 @@ class TaskRunner:
     def _evaluate(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
         if TaskKind.EVALUATE not in self.abilities.tasks:  # no validation data, or a private job that withholds its metrics
             return ClientMetrics(0, {})
-        if self._budget is not None:
-            values = self._evaluate_records(weights, version)
-            with _accounting():
-                metrics = self._budget.release_metrics(version, "" if order.base is None else order.base.id, values, self._eval_patients)
-            return as_evaluation(self.abilities.eval_samples, metrics)
+        return self._evaluate_task(weights, order, version)
+
+    def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             return read_evaluation(self._task.evaluate(weights))  # type: ignore[attr-defined]  # ordered only from tasks that have it
-
-    def _evaluate_records(self, weights: Weights, version: int) -> dict[str, NDArray[np.float64]]:
-        with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
-            given = self._task.evaluate_records(weights)  # type: ignore[attr-defined]  # checked when the task was created
-            values = {str(name): np.asarray(array, np.float64) for name, array in given.items()}
-            if any(array.shape != (self._eval_records, 2)[: 1 + (name == ROC_AUC)] for name, array in values.items()):
-                raise NotPrivateError("evaluate_records() must return arrays of shape (eval_samples,), and (eval_samples, 2) for roc_auc")
-            return values
 
     def _seeded(self, *call: object, inputs: Sequence[object] = ()) -> AbstractContextManager[None]:
         return seeded(*call, *self._seeds, secret=self._secret, inputs=[*inputs, self.state])
@@ -361,14 +306,6 @@ class TaskRunner:
         except BaseException as error:
             log_failure("task_failed", error, doing=action)
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, f"{action} failed: {describe_error(error)}", detail=str(error))) from error
-
-
-@contextmanager
-def _accounting() -> Iterator[None]:
-    try:
-        yield
-    except AccountingError as error:
-        raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
 
 
 def _report(order: TaskOrder, evaluated: ClientMetrics | None, **fields: Any) -> UpdateReport:

@@ -92,6 +92,7 @@ def follow(run_dir: Path, *, log_format: Literal["text", "json"] = "text") -> di
 
 
 def job_size(job: FederatedJob) -> tuple[int, int, Quorum]:
+    """Return the rounds, workers and quorum with which a view of the job begins."""
     return job.spec.rounds, job.spec.workers.replicas, job.spec.quorum
 
 

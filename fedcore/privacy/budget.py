@@ -56,8 +56,8 @@ def open_budget(
     batch_size: int,
     rounded: Callable[[int], int] = int,
     patients: NDArray[np.intp] | None = None,
-) -> PrivacyBudget | None:
-    """Return the worker's budget; None if neither job, task nor worker asks for differential privacy.
+) -> PrivacyBudget:
+    """Return the worker's budget in a job with differential privacy.
 
     ``batch_size`` is that of the task's private steps, 0 if it makes none. ``rounded`` is how the site rounds a number of samples.
     If the unit is the patient, ``patients`` is an integer array of shape (samples,) that numbers them from 0.
@@ -65,12 +65,9 @@ def open_budget(
     Raises
     ------
     AccountingError
-        The task or the job is not private although one of the three is, or the budget cannot be kept.
+        The task adds no noise, or the budget cannot be kept.
     """
-    if welcome.privacy is None:
-        if batch_size or options.epsilon_ceiling is not None:
-            raise AccountingError(f"this {'task' if batch_size else 'worker'} trains only with differential privacy; set spec.privacy")
-        return None
+    assert welcome.privacy is not None
     if batch_size < 1:
         raise AccountingError("the job has spec.privacy, but its task adds no noise; use PrivateTorchTask or work.private")
     if options.epsilon_ceiling is not None and welcome.privacy.unit != options.ceiling_unit:

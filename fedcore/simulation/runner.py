@@ -26,6 +26,7 @@ from fedcore.client.lifecycle import Client, Contribution, last_counted
 from fedcore.client.state import StateStore
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
+from fedcore.privacy.task_runner import runner_class
 from fedcore.process.log import log_event
 from fedcore.protocol.messages import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
@@ -73,7 +74,7 @@ class SimulatedClients:
     Parameters
     ----------
     create_task, welcome, options, pipeline
-        As for `Client.of_task`.
+        As for `fedcore.client.task_runner.TaskRunner`.
     sums : ClientSums
         The clients of this worker, and how their updates are checked and added.
     """
@@ -227,12 +228,14 @@ class SimulatedClients:
             self._make_room()
             welcome = self._welcome.model_copy(update={"index": index})
             options = self._options.model_copy(update={"index": index, "name": f"client-{index}"})  # names its ledger
+            folder = self._folder / f"client-{index}"
             with _naming(index):
                 try:
-                    client = Client.of_task(self._create_task, welcome, options, self._folder / f"client-{index}", self._pipeline)
+                    runner = runner_class(welcome)(self._create_task, welcome, options, folder, self._pipeline.rounded)
                 except EmptyClientError:
                     self._empty.add(index)
                     return None
+                client = Client.of_runner(runner, self._pipeline, folder)
                 if self._batching is not None:
                     self._batching.check(client)
                 if self._sums.census and client.abilities.samples_unknown:

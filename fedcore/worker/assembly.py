@@ -12,6 +12,7 @@ from fedcore.client.lifecycle import Client, Pipeline, Trainer
 from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir
 from fedcore.codecs.registry import COMPRESSING
+from fedcore.privacy.task_runner import runner_class
 from fedcore.secure_aggregation.client import SecureAggregationClient, demand_masks
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.transforms.registry import TRANSFORMS
@@ -95,7 +96,7 @@ def assemble(
     protection = Protection() if welcome.masking is None else SecureAggregationClient(options, welcome, state_dir, code)
     pipeline = replace(pipeline, codec=protection.codec or pipeline.codec)
     if callable(trainer):
-        client = Client.of_task(trainer, welcome, options, state_dir, pipeline)
+        client = Client.of_runner(runner_class(welcome)(trainer, welcome, options, state_dir, pipeline.rounded), pipeline, state_dir)
 
         def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
             return {welcome.index: client.evaluate(order, file.copy())}

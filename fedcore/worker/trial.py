@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
-from fedcore.client.task_runner import TaskRunner, import_entrypoint
 from fedcore.privacy.client_level.clipped_sum import check_tensors
+from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
 from fedcore.protocol.messages import Base, TaskKind, TaskOrder, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import DECLINED, StepOrder
@@ -27,8 +27,10 @@ from fedcore.tensors.model_file import memory_reader
 from fedcore.tensors.request import RequestFile
 from fedcore.tensors.validation import Rejected, check_file
 from fedcore.tensors.weights_file import WeightsFile
+from fedcore.worker.entrypoint import import_entrypoint
 
 if TYPE_CHECKING:
+    from fedcore.client.task_runner import TaskRunner
     from fedcore.spec import Spec
 
 
@@ -72,7 +74,7 @@ def _main() -> None:
 
 
 def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None) -> WeightsFile:
-    runner = TaskRunner(import_entrypoint(options), welcome, options, temporary_state_dir())
+    runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
     if initial_weights is None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
     else:
@@ -84,7 +86,7 @@ def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None) 
 
 def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, order: StepOrder) -> None:
     """Let worker 0 answer the strategy's first request."""
-    runner = TaskRunner(import_entrypoint(options), welcome, options, temporary_state_dir())
+    runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
     file = None if initial_weights is None else WeightsFile(bytearray(Path(initial_weights).read_bytes()))
     if file is None and TaskKind.INIT in runner.abilities.tasks:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
@@ -109,7 +111,7 @@ def _train_one_batch(runner: TaskRunner, welcome: Welcome, file: WeightsFile, re
     report = runner.train(order, file, Activity(1), request)
     if report.declined.startswith(DECLINED):
         sys.exit(f"error: worker 0 has {report.declined}")
-    if runner.record_error is not None:  # a job would skip the record
+    if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:  # a job would skip the record
         sys.exit(f"error: training failed: {describe_error(runner.record_error)}: {runner.record_error}")
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
     did = "trained one batch" if request is None or request.call.method == "train" else f"answered {request.call.method}()"

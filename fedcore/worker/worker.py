@@ -12,7 +12,6 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
-from fedcore.client.task_runner import import_entrypoint
 from fedcore.process.log import log_event, log_failure
 from fedcore.protocol.messages import BUDGET_SPENT, TaskKind, TaskOrder, UpdateReport
 from fedcore.protocol.reasons import Result
@@ -27,6 +26,7 @@ from fedcore.transport.http import HttpClient
 from fedcore.transport.observer import Observer
 from fedcore.worker.assembly import assemble, check_job
 from fedcore.worker.diagnosis import diagnose
+from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 from fedcore.worker.heartbeat import HeartbeatThread
 from fedcore.worker.session import Session

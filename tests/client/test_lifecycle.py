@@ -6,6 +6,7 @@ from safetensors.numpy import load
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, Pipeline
+from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import TaskOrder
 from fedcore.tasks import Evaluated, Trained
 from fedcore.tensors.weights_file import WeightsFile
@@ -31,7 +32,7 @@ class Counting:
 
 def start(task, folder, terms=None, **given):
     job = welcome(**terms or {})
-    return Client.of_task(task, job, options(folder, **given), folder, Pipeline.of_job(job))
+    return Client.of_runner(TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder)
 
 
 def sent(contribution):

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from fedcore.cli import report, runs
+from fedcore.cli import runs
+from fedcore.local.runs import find_run
 from fedcore.object_storage.bucket import Bucket
 from fedcore.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.object_storage.manifest import PARTS, Manifest
@@ -59,8 +60,8 @@ def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(local, u
     monkeypatch.chdir(tmp_path)
     assert runs.why(url) == 0
     assert "2 of 2 rounds" in " ".join(capsys.readouterr().out.split())
-    copy = report.find_run(url, download=True)
-    assert copy == report.find_run(url, download=True)
+    copy = find_run(url, download=True)
+    assert copy == find_run(url, download=True)
     for name in (MODEL, "best.safetensors", EVENTS):
         assert (copy / name).read_bytes() == (second.run_dir / name).read_bytes()
 

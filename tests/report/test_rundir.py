@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from fedcore.protocol import run_files
 from fedcore.report import run_directory as rundir
 from support.checkpoints import write_checkpoint
 from support.events import event_line
@@ -36,11 +37,11 @@ def write_events(path, events):
 
 
 def read(run_dir):
-    return (run_dir / rundir.ROUNDS).read_text("utf-8"), (run_dir / rundir.UPDATES).read_text("utf-8")
+    return (run_dir / run_files.ROUNDS).read_text("utf-8"), (run_dir / run_files.UPDATES).read_text("utf-8")
 
 
 def test_tables_of_a_run_to_the_letter(tmp_path, two_rounds):
-    write_events(tmp_path / rundir.EVENTS, two_rounds)
+    write_events(tmp_path / run_files.EVENTS, two_rounds)
     rundir.rebuild_tables(tmp_path)
     assert read(tmp_path) == (ROUNDS_CSV, UPDATES_CSV)
 
@@ -50,7 +51,7 @@ def test_a_resume_at_any_event_gives_the_same_files(tmp_path, two_rounds, cut):
     with rundir.TableFiles(tmp_path) as files:
         for event in two_rounds[:cut]:
             files.feed(event)
-    with (tmp_path / rundir.ROUNDS).open("a") as file:
+    with (tmp_path / run_files.ROUNDS).open("a") as file:
         file.write("1,0,fu")  # killed half-way through a row
     with rundir.TableFiles(tmp_path, two_rounds[:cut]) as files:
         for event in two_rounds[cut:]:
@@ -80,7 +81,7 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
     assert [row["eval_~main"] for row in rounds] == ["", "", "", "7.0"], "the main metric has a column in a full table"
     rundir.TableFiles(tmp_path, log).close()
     assert read(tmp_path) == written
-    assert {path.name for path in tmp_path.iterdir()} == {rundir.ROUNDS, rundir.UPDATES}
+    assert {path.name for path in tmp_path.iterdir()} == {run_files.ROUNDS, run_files.UPDATES}
 
 
 def test_rows_are_on_disk_as_soon_as_they_are_complete(tmp_path, two_rounds):
@@ -92,14 +93,14 @@ def test_rows_are_on_disk_as_soon_as_they_are_complete(tmp_path, two_rounds):
 
 
 def test_read_events_drops_torn_lines(tmp_path):
-    path = tmp_path / rundir.EVENTS
+    path = tmp_path / run_files.EVENTS
     a, b, c, d = (event_line("worker_left", worker=name) for name in "abcd")
     path.write_bytes(a + b[:20] + b + c + d[:-1])
     assert [event.worker for event in rundir.read_events(path)] == ["a", "c"]
 
 
 def test_read_events_of_no_file_is_empty(tmp_path):
-    assert list(rundir.read_events(tmp_path / rundir.EVENTS)) == []
+    assert list(rundir.read_events(tmp_path / run_files.EVENTS)) == []
 
 
 def test_new_run_dir_is_named_by_time_and_job_and_never_shared(tmp_path):
@@ -113,26 +114,26 @@ def test_new_run_dir_is_named_by_time_and_job_and_never_shared(tmp_path):
     [("Succeeded", True), ("Failed", True), ("Interrupted", False)],
 )
 def test_the_end_is_read_from_its_summary(tmp_path, phase, finished):
-    rundir.write_json(tmp_path / rundir.SUMMARY, {"phase": phase, "reason": "any"})
+    rundir.write_json(tmp_path / run_files.SUMMARY, {"phase": phase, "reason": "any"})
     assert (rundir.read_end(tmp_path) is not None) is finished
 
 
 def test_the_end_is_read_from_its_events(tmp_path, two_rounds):
-    write_events(tmp_path / rundir.EVENTS, two_rounds[:-1])
+    write_events(tmp_path / run_files.EVENTS, two_rounds[:-1])
     assert rundir.read_end(tmp_path) is None
-    write_events(tmp_path / rundir.EVENTS, two_rounds)
+    write_events(tmp_path / run_files.EVENTS, two_rounds)
     assert rundir.read_end(tmp_path) == two_rounds[-1]
 
 
 def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):
-    versions = tmp_path / rundir.VERSIONS
+    versions = tmp_path / run_files.VERSIONS
     for number in (1, 2, 3):
         write_checkpoint(versions, number, str(number).encode())
     (versions / "000003.json").unlink()
     rundir.publish_newest_version(tmp_path)
     rundir.publish_newest_version(tmp_path)
-    assert (tmp_path / rundir.MODEL).read_text() == "2"
-    assert not (tmp_path / f".{rundir.MODEL}.part").exists()
+    assert (tmp_path / run_files.MODEL).read_text() == "2"
+    assert not (tmp_path / f".{run_files.MODEL}.part").exists()
 
 
 def test_publish_newest_version_without_any_leaves_nothing(tmp_path):

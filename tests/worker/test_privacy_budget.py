@@ -11,10 +11,10 @@ import pytest
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
-from fedcore.client.task_runner import TaskRunner, budget_options
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.budget import open_budget
 from fedcore.privacy.ledger import read_ledger
+from fedcore.privacy.task_runner import PrivateTaskRunner, budget_options, runner_class
 from fedcore.protocol.messages import Base, MetricBounds, PrivacyPlan, TaskOrder, Welcome
 from fedcore.sites.policy import JobRule, PolicyGuard
 from fedcore.tasks import Context, Trained
@@ -85,7 +85,7 @@ def test_a_large_delta_of_the_job_does_not_stretch_the_ceiling(tmp_path):
 def test_privacy_is_never_dropped_in_silence(tmp_path, given, plan, batch_size, said):
     task = SimpleNamespace(samples=lambda: 100, private_batch_size=lambda: batch_size)
     with pytest.raises(WorkerExitError, match=said) as raised:
-        TaskRunner(lambda _: task, welcome(plan=plan), options(**given), tmp_path)
+        runner_class(welcome(plan=plan))(lambda _: task, welcome(plan=plan), options(**given), tmp_path)
     assert raised.value.status.exit_code == 2
 
 
@@ -95,7 +95,7 @@ def test_the_plan_tells_no_more_of_the_count_than_the_site_does(tmp_path):
 
 
 def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path):
-    runner = TaskRunner(numpy_task, welcome(), options(state_dir=tmp_path), tmp_path)
+    runner = PrivateTaskRunner(numpy_task, welcome(), options(state_dir=tmp_path), tmp_path)
     file, first = runner.initialize(TaskOrder(kind="init"))
     trained = runner.train(TaskOrder(kind="train", round=1, evaluate=True), file, Activity(1))
     for report in (first, trained, runner.evaluate(TaskOrder(kind="evaluate"), file)):
@@ -190,7 +190,7 @@ def test_an_update_without_any_noisy_step_is_not_sent(tmp_path, batches, in_plac
             rate = np.add(weights["rate"], work.round - 1, out=weights["rate"] if in_place else None)
             return Trained({"rate": rate}, 324)
 
-    runner = TaskRunner(Forgetful, welcome(), options(state_dir=tmp_path), tmp_path)
+    runner = PrivateTaskRunner(Forgetful, welcome(), options(state_dir=tmp_path), tmp_path)
     assert train(runner, 1)[1] == 0, "an unchanged model reveals nothing"
     with pytest.raises(WorkerExitError, match=r"changed the model without calling work\.private\.noisy_mean") as raised:
         train(runner, 2)
@@ -199,7 +199,7 @@ def test_an_update_without_any_noisy_step_is_not_sent(tmp_path, batches, in_plac
 
 def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_path):
     plan = WITH_METRICS.model_copy(update={"unit": "patient"})
-    runner = TaskRunner(Visits, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
+    runner = PrivateTaskRunner(Visits, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
     report, rate = train(runner, 1)
     assert (runner.abilities.samples, runner.abilities.eval_samples, report.samples, rate) == (25, 5000, 25, 0.2)
     assert evaluate(runner, 1).eval_samples == 5000
@@ -216,21 +216,21 @@ def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_pat
 def test_a_task_that_lacks_what_the_plan_needs_is_refused(tmp_path, plan, more, said):
     task = SimpleNamespace(samples=lambda: 100, private_batch_size=lambda: 10, **more)
     with pytest.raises(WorkerExitError, match=said):
-        TaskRunner(lambda _: task, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
+        PrivateTaskRunner(lambda _: task, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
 
 
 def test_a_budget_for_patients_is_not_spent_on_records(tmp_path):
     given = options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=8, ceiling_unit="patient")
     with pytest.raises(WorkerExitError, match="budget is for each patient"):
-        TaskRunner(Visits, welcome(), given, tmp_path)
-    train(TaskRunner(Visits, welcome(), given.model_copy(update={"ceiling_unit": "record"}), tmp_path), 1)
+        PrivateTaskRunner(Visits, welcome(), given, tmp_path)
+    train(PrivateTaskRunner(Visits, welcome(), given.model_copy(update={"ceiling_unit": "record"}), tmp_path), 1)
     with pytest.raises(WorkerExitError, match="ledger is for each record, so it bounds nothing for a patient"):
-        TaskRunner(Visits, welcome(plan=BY_PATIENT), given, tmp_path)
+        PrivateTaskRunner(Visits, welcome(plan=BY_PATIENT), given, tmp_path)
 
 
 @pytest.mark.parametrize("versions", [[1, 2, 3, 4], [4]], ids=["every round", "only at the end"])
 def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
-    runner = TaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path)
+    runner = PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path)
     for number in range(1, 5):
         report, _ = train(runner, number)
         if number in versions:  # the standard deviation is 0.002
@@ -243,7 +243,7 @@ def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
 
 
 def test_asking_again_for_metrics_gives_no_new_noise(tmp_path):
-    runners = (TaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path) for _ in range(3))
+    runners = (PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path) for _ in range(3))
     first, after_restart, other_model = (evaluate(runner, 1, model).metrics for runner, model in zip(runners, "aab", strict=True))
     assert first == after_restart != other_model == {}
     assert len(read_ledger(tmp_path / "worker.ledger")) == 1
@@ -263,7 +263,7 @@ class Skipping(Visits):
 
 
 def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(tmp_path, capsys, monkeypatch):
-    report, _ = train(TaskRunner(Skipping, welcome(), options(state_dir=tmp_path), tmp_path), 1)
+    report, _ = train(PrivateTaskRunner(Skipping, welcome(), options(state_dir=tmp_path), tmp_path), 1)
     assert "seventy" in capsys.readouterr().err
     assert "seventy" not in report.model_dump_json()
     monkeypatch.setattr(trial, "import_entrypoint", lambda _options: Skipping)

@@ -85,6 +85,7 @@ def test_format_and_encoding_follow_the_request(operator):
     assert any(family.name == "fedcore_operator_job_phase" for family in parse_open_metrics(gzip.decompress(body).decode()))
 
 
+@pytest.mark.slow
 def test_promtool_finds_no_problem(operator):
     body, _ = scrape(operator.registry)
     done = subprocess.run([program("promtool"), "check", "metrics"], input=body, capture_output=True, timeout=60)

@@ -1,0 +1,32 @@
+"""Import the job's task, or load its script."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.client.state_dir import seed_secret
+from fedcore.tasks.entrypoint import load_entrypoint
+from fedcore.tasks.errors import EntrypointError
+from fedcore.tasks.project import is_script
+from fedcore.tasks.seeds import seeded
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fedcore.client.options import WorkerOptions
+    from fedcore.tasks.task import Context, Task
+
+
+def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
+    """Import the callable that creates the task. Random numbers drawn during the import are the same after a restart."""
+    try:
+        if is_script(options.entrypoint):
+            from fedcore.scripts.task import load_script  # other workers start faster without it
+
+            return load_script(options.entrypoint, options.job_dir)
+        with seeded("import", secret=seed_secret(options), inputs=[options.index]):
+            return load_entrypoint(options.entrypoint, options.job_dir)
+    except EntrypointError as error:
+        raise WorkerExitError(ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)) from error
