@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter
@@ -194,10 +195,15 @@ class StrategyAggregator(Aggregator):
             sync_directory(self._results)
 
         def write_body(write: Write, write_state: Write) -> Checked:
-            for start in range(0, model.nbytes, PIECE_BYTES):  # write in pieces, so that syncing overlaps with writing
-                write(model[start : start + PIECE_BYTES])
+            # The first model has no predecessor, and the result of Done is not rounded: workers download these in full.
+            if self._download is None or version == 0 or notes.done is not None:
+                written = _write_model(checked, model[: checked.layout.header_bytes], model, write)
+            else:
+                assert self.base is not None
+                header = memoryview(self.base.layout.encode())  # a delta does not change the header
+                written = self._write_rounded(version, self._download, partial(_write_model, checked, header, model), write)
             write_state(own)
-            return checked
+            return written
 
         kept = {name: value for name, value in state.items() if name != ORDER}
         return self._versions.create(version, write_body, {**kept, NOTES: asdict(notes)}, sync)
@@ -214,6 +220,14 @@ class StrategyAggregator(Aggregator):
                 f"secure aggregation would round the sum of {first_names(rounded, 5)} from {request.call.method}(); "
                 f"start a new run with a transport.exactBytes of at least {needed}"
             )
+
+
+def _write_model(checked: Checked, header: memoryview, model: memoryview, write: Write) -> Checked:
+    """Write ``header`` and then the tensors of the file ``model``, in pieces, so that syncing overlaps with writing."""
+    write(header)
+    for start in range(checked.layout.header_bytes, model.nbytes, PIECE_BYTES):
+        write(model[start : start + PIECE_BYTES])
+    return checked
 
 
 def _read(file: StoredFile) -> memoryview:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.flower.errors import FlowerAppError
 from fedcore.flower.inspection import inspect_server_app
 from fedcore.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject, check_flwr_version
+from fedcore.protocol.conflicts import EACH_REPLY, SECURE_AGGREGATION, SIMULATION, find_conflicts
 from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.field_schema import show_field
@@ -140,12 +141,10 @@ def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: in
     if nodes < (needed := max(settings.min_nodes, train, evaluate)):
         yield f"the app's strategy needs {needed} nodes, but there are {nodes}; set --workers {needed}"
     if why := settings.needs_each_reply:
-        if is_secure:
-            yield f"{why}, so the app needs each update, but secure aggregation reveals only their sum; use stock FedAvg, or turn it off"
+        options = [EACH_REPLY, *([SECURE_AGGREGATION] if is_secure else []), *([SIMULATION] if simulated else [])]
+        yield from (f"{why}, and {conflict.message}" for conflict in find_conflicts(options) if conflict.option is EACH_REPLY)
         if _get(spec, "workers.maxSamples") not in (None, MAX_SAMPLES):
             yield f"{why}, so the app weights the updates itself, and spec.workers.maxSamples would not limit that; remove it"
-        if simulated:
-            yield f"{why}, so the app needs each update, but a simulation adds them in each process; run it without --simulate"
         if has_quorum:
             yield f"{why}, so every node that it selects must reply; remove quorum.percent and quorum.minWorkers"
         return

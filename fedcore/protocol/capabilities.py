@@ -1,4 +1,4 @@
-"""Declare which capabilities a job option needs and which it removes. `fedcore.spec.compatibility` derives all refusals from these."""
+"""Declare which capabilities a job option needs and which it removes. `fedcore.protocol.conflicts` derives all refusals from these."""
 
 from __future__ import annotations
 
@@ -23,16 +23,23 @@ class Capability(Enum):
     PUBLIC_NORMS = "to publish something about the norm of each update"
     EXACT_TRAINING = "to train and evaluate without noise"
     SECOND_TASK = "to create the task a second time"
+    OWN_TASK = "a worker that runs the task itself"
+    BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
+    PLAIN_AGGREGATE = "an aggregate to step towards"
+    TRAIN_ONLY = "all replies to come from train"
+    MODEL_ONLY = "requests that consist of only the model"
+    LOCAL_NOISE = "workers that add noise themselves"
+    EXACT_METRICS = "to publish exact metrics"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Option:
-    """A field of the job, or some of its values.
+    """A field of the job or some of its values, a kind of request of a strategy, or a setting of one worker.
 
     Attributes
     ----------
     path : str
-        The field, such as ``aggregation.clipNorm``.
+        The field, such as ``aggregation.clipNorm``. Empty if the option is not a field.
     values : tuple of str
         The values that are meant. If empty: any value but the field's default.
     needs : collection of Capability
@@ -41,10 +48,19 @@ class Option:
         What only its implementation depends on.
     removes : mapping of Capability to str
         What the option takes away, each with a clause that says why.
+    name : str
+        Its name in messages, if that is not the path followed by the values.
+    advice : str
+        What to do if the option is refused. By default, to remove one of the two options.
     """
 
-    path: str
+    path: str = ""
     values: tuple[str, ...] = ()
     needs: Collection[Capability] = ()
     needs_for_now: Collection[Capability] = ()
     removes: Mapping[Capability, str] = field(default_factory=dict)
+    name: str = ""
+    advice: str = ""
+
+    def __str__(self) -> str:
+        return self.name or f"{self.path} {' or '.join(self.values)}".rstrip()

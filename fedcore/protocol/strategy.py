@@ -25,8 +25,8 @@ class StepOrder:
     seed: int = 0
     rounds: int = 1
     client_count: int = 1
-    hides_replies: str = ""
-    """Why individual replies are unavailable in this job, or "" if they are available."""
+    refused_requests: dict[str, str] = field(default_factory=dict)
+    """The error message for each kind of request that the job's options rule out, by its name in `fedcore.protocol.conflicts`."""
     timeout_seconds: float = 600.0
     has_sites: bool = False
     seed_secret: str = field(default="", repr=False)

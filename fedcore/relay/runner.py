@@ -111,6 +111,11 @@ class DeviceRunner:
         self._call(self._start(welcome, state_dir / "devices"))
 
     @property
+    def max_norm(self) -> float | None:
+        """The limit on the norm of a device's update (``--max-norm``), if there is one."""
+        return self._options.max_norm
+
+    @property
     def abilities(self) -> Abilities:
         """The combined abilities of all devices that have ever registered."""
         return self._call(self._count())

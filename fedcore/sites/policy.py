@@ -24,6 +24,7 @@ from fedcore.files.strict_model import Model
 from fedcore.files.sync import sync_file
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.process.options import is_loopback
+from fedcore.protocol.conflicts import EVALUATOR, RECORD_PRIVACY, RELAY, find_conflicts
 from fedcore.protocol.groups import explain_partial_sums, requires_all_members
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
@@ -289,12 +290,9 @@ class JobRule(Model):
 
 def _check_relay(offer: Offer) -> list[str]:
     """Return why a relay cannot take part in a job."""
-    problems = {
-        f"it has {len(offer.indexes)} worker slots for the site, but a relay fills only one": len(offer.indexes) > 1,
-        "a relay cannot take the slot of a worker that only evaluates": offer.evaluate_only,
-        "a relay cannot train with differential privacy": offer.privacy is not None,
-    }
-    return [problem for problem, found in problems.items() if found]
+    options = [RELAY, *([EVALUATOR] if offer.evaluate_only else []), *([] if offer.privacy is None else [RECORD_PRIVACY])]
+    slots = [f"it has {len(offer.indexes)} worker slots for the site, but a relay fills only one"] if len(offer.indexes) > 1 else []
+    return slots + [conflict.refusal for conflict in find_conflicts(options)]
 
 
 class Reveal(Model):

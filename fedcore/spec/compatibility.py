@@ -1,120 +1,66 @@
-"""Which options cannot be combined, and why.
+"""Which options a job uses, and the table of those that cannot be combined.
 
-Each option declares what it needs and what it takes away (`fedcore.protocol.capabilities`). Two options conflict if one removes what the
-other needs. The errors of ``fedcore validate``, the CEL rules of the CRD and docs/compatibility.md all come from `CONFLICTS`.
+Each option declares what it needs and what it takes away. Two options conflict if one removes what the other needs
+(`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of the CRD and docs/compatibility.md all follow from that.
 """
 
 from __future__ import annotations
 
 from functools import cache, reduce
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, get_args
 
 from pydantic.alias_generators import to_snake
 
-from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.codecs.registry import CODEC_OPTIONS
+from fedcore.protocol import conflicts
 from fedcore.protocol.capabilities import Capability, Option
+from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
 from fedcore.transforms.registry import TRANSFORMS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable
 
     from pydantic import BaseModel
 
-SECURE_AGGREGATION = Option(
-    "security.secureAggregation.mode",
-    ("required",),
-    needs_for_now={Capability.OWN_WORKER},
-    removes={Capability.EACH_UPDATE: "the coordinator sees only their sum"},
-)
+    from fedcore.protocol.conflicts import Conflict
+
 _MODE = f"self.{SECURE_AGGREGATION.path}"
 SECURE_CEL = f"(has({_MODE}) ? {_MODE} == 'required' : size(self.workers.sites) > 0)"
 """Whether a spec has secure aggregation, which is the default in a job with sites."""
 
-OPTIONS = (
+JOB_OPTIONS = (
     SECURE_AGGREGATION,
-    Option("simulation", removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"}),
+    conflicts.SIMULATION,
     *(algorithm.option for algorithm in ALGORITHMS.values()),
+    Option(
+        "aggregation.algorithm",
+        tuple(SERVER_OPTIMIZERS),
+        removes={Capability.PLAIN_AGGREGATE: "that algorithm is a server optimizer already"},
+    ),
+    conflicts.OTHER_ALGORITHM,
+    conflicts.SERVER_OPTIMIZER,
     *CODEC_OPTIONS,
     *(kind.option for kind in TRANSFORMS.values()),
-    Option("transport.download", needs={Capability.DELTA}),
-    Option("transport.maxChange", needs={Capability.DELTA}),
-    Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS}),
-    Option(
-        "aggregation.compareUpdates",
-        needs={Capability.DELTA, Capability.ONE_ROUND, Capability.PUBLIC_NORMS},
-        needs_for_now={Capability.OWN_WORKER},
-    ),
-    Option(
-        "privacy.unit",
-        ("client",),
-        needs={Capability.DELTA, Capability.SUM},
-        needs_for_now={Capability.EACH_UPDATE},
-        removes={
-            Capability.SAMPLE_WEIGHTS: "client-level privacy gives all clients the same weight",
-            Capability.PUBLIC_SAMPLE: "client-level privacy needs a secret sample of random size",
-            Capability.PUBLIC_NORMS: "client-level privacy publishes only the noisy mean, for which privacy.clip limits each update",
-        },
-    ),
-    Option(
-        "strategy",
-        removes={
-            Capability.DELTA: "a strategy's replies may be anything",
-            Capability.SAMPLE_WEIGHTS: "a strategy relies on the true weights",
-        },
-    ),
-    Option("privacy", removes={Capability.EXACT_TRAINING: "the privacy budget does not cover that"}),
-    Option("evaluation.baselines", needs={Capability.DELTA, Capability.EXACT_TRAINING}, needs_for_now={Capability.SECOND_TASK}),
-    Option("quorum.workersPerRound", needs={Capability.OWN_WORKER, Capability.PUBLIC_SAMPLE}),
-    Option("workers.sites", needs={Capability.OWN_WORKER}),
-    Option(
-        "task.script",
-        needs={Capability.OWN_WORKER, Capability.DELTA},
-        needs_for_now={Capability.EXACT_TRAINING},
-        removes={Capability.SECOND_TASK: "a second run of a script would overwrite the files of the first"},
-    ),
+    conflicts.DOWNLOAD_COMPRESSION,
+    conflicts.MAX_CHANGE,
+    conflicts.MAX_NORM,
+    conflicts.COMPARE_UPDATES,
+    conflicts.CLIENT_PRIVACY,
+    conflicts.RECORD_PRIVACY,
+    conflicts.NOISY_METRICS,
+    conflicts.REVEAL_METRICS,
+    conflicts.STRATEGY,
+    conflicts.OTHER_METHODS,
+    conflicts.OTHER_REPLIES,
+    conflicts.PRIVACY,
+    conflicts.BASELINES,
+    conflicts.WORKERS_PER_ROUND,
+    conflicts.SITES,
+    conflicts.SCRIPT,
 )
-_INSTEAD = {"quorum.workersPerRound": "use simulation.clientsPerRound", "task.script": "write the script as a task (task.entrypoint)"}
-
-
-class Conflict(NamedTuple):
-    """``option`` needs a ``capability`` that ``other`` removes."""
-
-    option: Option
-    other: Option
-    capability: Capability
-
-    @property
-    def reason(self) -> str:
-        """Why the two cannot be combined."""
-        needs = "needs" if self.capability in self.option.needs else "currently needs"
-        return f"it {needs} {self.capability.value}, but {self.other.removes[self.capability]}"
-
-    @property
-    def message(self) -> str:
-        """The error, with what to do about it."""
-        advice = _INSTEAD.get(self.option.path, "remove one of the two")
-        if SECURE_AGGREGATION in (self.option, self.other):
-            advice = f'change it, or set {SECURE_AGGREGATION.path} to "off"'
-        return f"{describe(self.option)} cannot be used with {describe(self.other)}: {self.reason}; {advice}"
-
-
-def _conflicts() -> Iterator[Conflict]:
-    for other in OPTIONS:
-        for option in OPTIONS:
-            lacking = [capability for capability in (*option.needs, *option.needs_for_now) if capability in other.removes]
-            if lacking and option.path != other.path:
-                yield Conflict(option, other, next(capability for capability in other.removes if capability in lacking))
-
-
-CONFLICTS = tuple(_conflicts())
-
-
-def describe(option: Option) -> str:
-    """Return the name of an option in messages."""
-    if option is SECURE_AGGREGATION:
-        return "secure aggregation"
-    return f"{option.path} {' or '.join(option.values)}" if option.values else option.path
+_REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.REQUEST_ARGUMENTS)
+_WORKER_OPTIONS = (conflicts.RELAY, conflicts.EVALUATOR, conflicts.SITE_POLICY)
 
 
 @cache
@@ -133,46 +79,89 @@ def value_of(spec: BaseModel, option: Option) -> Any:
     return value if used else None
 
 
-def find_conflict(spec: BaseModel) -> Conflict | None:
-    """Return the first pair of options in a spec that cannot be combined, or None."""
-    used = [option for option in OPTIONS if value_of(spec, option) is not None]
-    return next((conflict for conflict in CONFLICTS if conflict.option in used and conflict.other in used), None)
+def options_of(spec: BaseModel) -> list[Option]:
+    """Return the options that a spec uses."""
+    return [option for option in JOB_OPTIONS if value_of(spec, option) is not None]
+
+
+def refused_requests(spec: BaseModel) -> dict[str, str]:
+    """Return an error message for each kind of request that the strategy of a valid spec must not make, by the name of its option."""
+    used = options_of(spec)
+    found = {str(option): find_conflict([*used, option]) for option in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS)}
+    return {name: conflict.message for name, conflict in found.items() if conflict is not None}
 
 
 def cel_rules(model: type[BaseModel]) -> list[dict[str, str]]:
     """Return the CEL rules with which the API server refuses the same pairs. ``model`` is the class of the spec."""
-    return [{"rule": f"!({_cel(model, one.option)} && {_cel(model, one.other)})", "message": one.message} for one in CONFLICTS]
+    return [
+        {"rule": f"!({_cel(model, one.option)} && {_cel(model, one.other)})", "message": one.message} for one in find_conflicts(JOB_OPTIONS)
+    ]
 
 
 def _cel(model: type[BaseModel], option: Option) -> str:
     """Return an expression that is true if a spec uses the option."""
     if option is SECURE_AGGREGATION:
         return SECURE_CEL
-    field = f"self.{option.path}"
-    *parents, name = _attributes(option.path)
+    field, tests = "self", []
+    part: Any = model
+    for name in option.path.split("."):
+        field, info = f"{field}.{name}", part.model_fields[to_snake(name)]
+        tests += [f"has({field})"] if info.default is None or field == f"self.{option.path}" else []
+        part = next(iter(get_args(info.annotation)), info.annotation)  # the model itself if it is optional
     if option.values:
-        is_optional = model.model_fields[parents[0]].default is None
-        guard = f"has(self.{option.path.partition('.')[0]}) && " if is_optional else ""
-        return f"{guard}has({field}) && {field} in {list(option.values)}"
-    part: Any = reduce(lambda owner, parent: owner.model_fields[parent].annotation, parents, model)  # type: ignore[arg-type, return-value]  # the parents are models
-    default = part.model_fields[name].default
-    if default is None:
-        return f"has({field})"
-    if default == ():
-        return f"has({field}) && size({field}) > 0"
-    return f"has({field}) && {field} != {str(default).lower() if isinstance(default, bool) else repr(default)}"
+        tests.append(f"{field} in {list(option.values)}")
+    elif info.default == ():
+        tests.append(f"size({field}) > 0")
+    elif info.default is not None:
+        tests.append(f"{field} != {_literal(info.default)}")
+    return " && ".join(tests)
+
+
+def _literal(value: object) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return repr(list(value) if isinstance(value, tuple) else value)
 
 
 def reference_page() -> str:
     """Return docs/compatibility.md."""
+
+    def involving(options: tuple[Option, ...]) -> list[str]:
+        return _table(one for one in find_conflicts([*JOB_OPTIONS, *options]) if one.option in options or one.other in options)
+
     lines = [
         "# Combining options",
         "",
-        "An option either takes effect or is refused. `fedcore validate`, `fedcore run` and `kubectl apply` refuse the pairs below.",
-        '"Currently needs" marks a combination that is possible in principle but not implemented. `make crd` generates this page.',
+        'An option either takes effect or is refused. "Currently needs" marks a combination that is possible in principle but not',
+        "implemented. `make crd` generates this page.",
         "",
-        "| option | cannot be used with | reason |",
-        "|---|---|---|",
-        *(f"| {describe(one.option)} | {describe(one.other)} | {one.reason} |" for one in CONFLICTS),
+        "## Fields of a job",
+        "",
+        "`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy does more than train if it has `methods`",
+        "other than `train`, or if it asks for anything but the mean of the trained models. The latter fails the job",
+        "[when the request is made](strategies.md#strategies-that-only-train).",
+        "",
+        *_table(find_conflicts(JOB_OPTIONS)),
+        "",
+        "## Requests of a strategy",
+        "",
+        "`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any worker gets the request.",
+        "",
+        *involving(_REQUEST_OPTIONS),
+        "",
+        "## Settings of a worker",
+        "",
+        "A worker refuses to take part in these cases. It also checks the other tables against what the coordinator tells it, and",
+        "against its own `clipNorm`.",
+        "",
+        *involving(_WORKER_OPTIONS),
     ]
     return "\n".join([*lines, ""])
+
+
+def _table(rows: Iterable[Conflict]) -> list[str]:
+    return [
+        "| option | cannot be used with | reason |",
+        "|---|---|---|",
+        *(f"| {one.option} | {one.other} | {one.reason} |" for one in rows),
+    ]

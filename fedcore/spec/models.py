@@ -24,6 +24,7 @@ from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
 from fedcore.codecs.registry import COMPRESSING
 from fedcore.files.strict_model import Model
 from fedcore.protocol.cohort import SUM_FORMAT
+from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.groups import FEW_SITES, WorkerGroup, make_groups, split_groups
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
@@ -36,11 +37,12 @@ from fedcore.protocol.messages import (
     SecureAggregationTerms,
 )
 from fedcore.protocol.strategy import StepOrder
-from fedcore.spec.compatibility import SECURE_CEL, cel_rules, find_conflict, value_of
+from fedcore.spec.compatibility import SECURE_CEL, cel_rules, options_of, refused_requests, value_of
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
 from fedcore.spec.quorum import required, sample_size
 from fedcore.transforms.registry import TRANSFORMS
+from fedcore.transforms.staleness import Staleness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -251,7 +253,8 @@ class StrategySpec(Model):
     methods: tuple[Annotated[str, Field(max_length=64, pattern="^[A-Za-z][A-Za-z0-9_]*$")], ...] = Field(
         ("train",), min_length=1, max_length=16, strict=False
     )
-    """Methods of the task that the strategy may call. Sites approve this list."""
+    """Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping,
+    baselines and scripts."""
     timeout_seconds: int = Field(600, ge=1, le=_WEEK)
     """Time limit of the strategy's work in one round, after which the job fails with StrategyFailed."""
 
@@ -613,9 +616,6 @@ class Aggregation(Model):
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule(
-                f"!has(self.serverOptimizer) || self.algorithm in {[*RULES]}", f"serverOptimizer needs the algorithm {' or '.join(RULES)}"
-            ),
             rule("!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm", "clipNorm must not be greater than maxNorm"),
         )
     )
@@ -658,14 +658,14 @@ class Aggregation(Model):
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
-        if self.server_optimizer is not None and self.algorithm not in RULES:
-            raise broken(("serverOptimizer", f"needs the algorithm {' or '.join(RULES)}, not {self.algorithm}"))
         if self.clip_norm is not None and self.max_norm is not None and self.clip_norm > self.max_norm:
             raise broken(("clipNorm", f"{self.clip_norm:g} is above maxNorm ({self.max_norm:g}), so each clipped update would be rejected"))
         return self
 
     @model_validator(mode="after")
     def _parameters_fit(self) -> Self:
+        if self.server_optimizer is not None and self.algorithm not in RULES:  # `Spec` refuses this pair
+            return self
         problems = self.rule.check_parameters(self.parameters)
         if problems:
             raise broken(*(("parameters", problem) for problem in problems))
@@ -845,13 +845,6 @@ class PrivateMetric(Model):
 class Privacy(Model):
     """Differential privacy: noise ensures that the model reveals little about any single record, patient or client."""
 
-    model_config = ConfigDict(
-        json_schema_extra=rules(
-            rule("self.unit != 'client' || size(self.metrics) == 0", "metrics needs the unit record or patient"),
-            rule("self.unit == 'client' || !self.revealMetrics", "revealMetrics needs the unit client; use metrics"),
-        )
-    )
-
     unit: Literal["record", "patient", "client"] = "record"
     """The unit of privacy. ``record``: one sample of one worker, which adds the noise itself. ``patient``: likewise, all of its samples
     that belong to one person. ``client``: all data of one worker or simulated client. The coordinator then adds the noise, and has to be
@@ -880,10 +873,6 @@ class Privacy(Model):
     def _metrics_fit(self) -> Self:
         if len({metric.name for metric in self.metrics}) < len(self.metrics):
             raise broken(("metrics", "a name appears twice; remove one of the entries"))
-        if self.unit == "client" and self.metrics:
-            raise broken(("metrics", "noisy metrics need the unit record or patient; remove them, or use revealMetrics for public data"))
-        if self.unit != "client" and self.reveal_metrics:
-            raise broken(("revealMetrics", "exact metrics would reveal records; use metrics instead, such as [{name: accuracy, max: 1}]"))
         return self
 
 
@@ -924,8 +913,6 @@ _MODE = "self.security.secureAggregation.mode"
 _TRAINERS = "self.workers.replicas - self.workers.evaluators"
 _UNMASKED = f"!{SECURE_CEL}"
 _ONLY_SECURE = "transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation"
-_OWN_AGGREGATION = "a strategy does its own aggregation; remove aggregation.algorithm and serverOptimizer"
-_PRIVATE_METHODS = "differential privacy covers only the method train; remove the others from strategy.methods"
 _OR_OFF = ', or set security.secureAggregation.mode to "off", which lets the coordinator see each update'
 
 
@@ -956,10 +943,6 @@ class Spec(Model):
                 " || has(self.transport.upload) && self.transport.upload.startsWith('fixed'))",
                 _ONLY_SECURE,
             ),
-            rule(
-                "!has(self.strategy) || self.aggregation.algorithm == 'fedavg' && !has(self.aggregation.serverOptimizer)", _OWN_AGGREGATION
-            ),
-            rule("!has(self.strategy) || !has(self.privacy) || self.strategy.methods == ['train']", _PRIVATE_METHODS),
             rule(
                 f"!has(self.simulation) || {_TRAINERS} <= self.simulation.clients"
                 f" && (!has(self.simulation.clientsPerRound) || {_TRAINERS} <= self.simulation.clientsPerRound)",
@@ -1075,7 +1058,7 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _options_combine(self) -> Self:
-        if (conflict := find_conflict(self)) is not None:
+        if (conflict := find_conflict(options_of(self))) is not None:
             raise broken((conflict.option.path, conflict.message))
         clip, maximum = self.aggregation.clip_norm, self.aggregation.max_norm
         if self.compression is not None and clip is not None and maximum is not None and maximum < 1.2 * clip:
@@ -1187,20 +1170,9 @@ class Spec(Model):
         """What the strategy of the job is told in every step."""
         own = self.strategy
         assert own is not None
-        hides = "" if self.simulation is None else "a simulation adds the replies in each process; run it with workers"
-        if self.masking is not None:
-            hides = f"secure aggregation reveals only their sum; use mean and sum{_OR_OFF}"
         task = dict(self.task.parameters)
-        job = self.seed, self.rounds, self.clients, hides
+        job = self.seed, self.rounds, self.clients, refused_requests(self)
         return StepOrder(own.entrypoint, dict(own.parameters), task, own.methods, *job, own.timeout_seconds, bool(self.workers.sites))
-
-    @model_validator(mode="after")
-    def _strategy_fits(self) -> Self:
-        if self.strategy is not None and (self.aggregation.algorithm != "fedavg" or self.aggregation.server_optimizer is not None):
-            raise broken(("aggregation", _OWN_AGGREGATION))
-        if self.strategy is not None and self.privacy is not None and self.strategy.methods != ("train",):
-            raise broken(("strategy.methods", _PRIVATE_METHODS))
-        return self
 
     @model_validator(mode="after")
     def _evaluation_fits(self) -> Self:
@@ -1229,7 +1201,7 @@ class Spec(Model):
     @property
     def excludes_late_updates(self) -> bool:
         """Whether this job cannot take late updates, which may be turned on while it runs."""
-        return find_conflict(self.model_copy(update={"quorum": self.quorum.model_copy(update={"late_rounds": 1})})) is not None
+        return find_conflict([*options_of(self), Staleness.option]) is not None
 
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:

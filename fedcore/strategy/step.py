@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
+from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES
 from fedcore.protocol.messages import MAX_METRICS
 from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
 from fedcore.strategy.errors import StrategyMistakeError
@@ -19,8 +20,20 @@ from fedcore.strategy.strategy import Done, Replies, Request, Strategy, Strategy
 from fedcore.tasks.seeds import SeedSecret, seeded
 from fedcore.tensors.dtypes import CODES, DTYPES
 from fedcore.tensors.errors import WeightsMismatchError
-from fedcore.tensors.request import ADDITIVE, EXTRA, REQUEST, RESERVED, Call, Reduction, ReplyTensor, RequestFile, model_tensors
+from fedcore.tensors.request import (
+    ADDITIVE,
+    EXTRA,
+    REQUEST,
+    RESERVED,
+    Call,
+    Reduction,
+    ReplyTensor,
+    RequestFile,
+    model_signature,
+    model_tensors,
+)
 from fedcore.tensors.weights_file import WeightsFile
+from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -52,8 +65,8 @@ def create_strategy(entrypoint: Callable[[StrategyContext], Strategy], order: St
     strategy: object = entrypoint(context)
     if not isinstance(strategy, Strategy):
         raise StrategyMistakeError(f"the entrypoint returned a {type(strategy).__name__}, not a fedcore.strategy.Strategy", entrypoint)
-    if strategy.needs_each_reply and order.hides_replies:
-        raise StrategyMistakeError(f"the strategy needs each reply (needs_each_reply), but {order.hides_replies}", entrypoint)
+    if strategy.needs_each_reply and (refusal := order.refused_requests.get(str(EACH_REPLY))):
+        raise StrategyMistakeError(refusal, entrypoint)
     strategy.context = getattr(strategy, "context", context)  # a subclass may have skipped the constructor
     return strategy
 
@@ -114,6 +127,8 @@ def _take_step(
     request = Request(weights=state.weights, evaluate=state.evaluate) if is_done else strategy.request(state, order.round + 1)
     try:
         weights, notes, file = _encode_request(request, order, version, spare, needs_each_reply=strategy.needs_each_reply, is_done=is_done)
+        if order.refused_requests and not is_done:
+            _check_options(file, version if order.round else None, order.refused_requests)
     except (StrategyMistakeError, WeightsMismatchError) as error:
         raise StrategyMistakeError(str(error), method if is_done else _innermost(strategy.request, "request")) from None
     try:
@@ -191,6 +206,19 @@ def _encode_request(
         added = {EXTRA + name: array for name, array in extra.items()} | {REQUEST: np.frombuffer(call.model_dump_json().encode(), np.uint8)}
         tensors, roles = tensors | added, roles | dict.fromkeys(added, "constant")
     return weights, notes, WeightsFile.encode(tensors, roles if roles or (before and before.roles is not None) else None, spare)
+
+
+def _check_options(file: WeightsFile, previous: WeightsFile | None, refused: Mapping[str, str]) -> None:
+    """Raise `StrategyMistakeError` if the job's options rule out the request in ``file``, which follows that in ``previous``."""
+    request = RequestFile.read(file)
+    for option in () if request is None else request.options:
+        if str(option) in refused:
+            raise StrategyMistakeError(refused[str(option)])
+    if previous is not None and str(OTHER_REPLIES) in refused:  # deltas and their residuals need the same tensors in each round
+        changed = {name for name, _ in model_signature(file.layout).items() ^ model_signature(previous.layout).items()}
+        if changed:
+            problem = f"the weights differ from the previous round's in the name, dtype or shape of {first_names(sorted(changed), 5)}"
+            raise StrategyMistakeError(f"{problem}; {refused[str(OTHER_REPLIES)]}")
 
 
 def _as_json(value: Any) -> Any:

@@ -8,16 +8,20 @@ of secure aggregation.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, Self, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES, REQUEST_ARGUMENTS
 from fedcore.tensors.dtypes import DTYPES
 from fedcore.tensors.errors import WeightsFormatError
 from fedcore.tensors.roles import TensorRole
 from fedcore.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Tensor
 from fedcore.tensors.weights_file import Weights, WeightsFile
+
+if TYPE_CHECKING:
+    from fedcore.protocol.capabilities import Option
 
 RESERVED = "fedcore."
 """Prefix of the tensors that are not part of the model."""
@@ -100,6 +104,19 @@ class RequestFile:
             raise WeightsFormatError(f"the strategy's request asks for a reply of {layout.data_bytes} bytes")
         return cls(call, file, layout)
 
+    @property
+    def is_model_update(self) -> bool:
+        """Whether this asks for the mean of the trained models, so that each reply is an update of the model."""
+        replied = {name: (tensor.dtype, tensor.shape) for name, tensor in self.call.reply.items()}
+        return self.call.method == "train" and self.call.reductions == {"mean"} and replied == model_signature(self.file.layout)
+
+    @property
+    def options(self) -> list[Option]:
+        """What distinguishes this request from plain training, as options that others may conflict with."""
+        if self.is_model_update:
+            return [REQUEST_ARGUMENTS]
+        return [OTHER_REPLIES] if self.call.is_additive else [OTHER_REPLIES, EACH_REPLY]
+
     def blank_reply(self) -> WeightsFile:
         """Return the file for the task's reply to overwrite, which is also the base of the reply's delta.
 
@@ -118,6 +135,11 @@ class RequestFile:
         """Return copies of the model and of the extra arrays, with the shapes and dtypes of `WeightsFile.tensors`."""
         tensors = {name: np.array(array) for name, array in self.file.tensors().items()}
         return model_tensors(tensors), {name.removeprefix(EXTRA): array for name, array in tensors.items() if name.startswith(EXTRA)}
+
+
+def model_signature(layout: Layout) -> dict[str, tuple[str, tuple[int, ...]]]:
+    """Return the dtype and shape of each tensor that belongs to the model, by name."""
+    return {tensor.name: (tensor.dtype, tensor.shape) for tensor in layout.tensors if not tensor.name.startswith(RESERVED)}
 
 
 def model_tensors(tensors: Weights) -> Weights:

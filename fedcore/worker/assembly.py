@@ -13,17 +13,21 @@ from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir
 from fedcore.codecs.registry import COMPRESSING
 from fedcore.privacy.task_runner import runner_class
+from fedcore.protocol import conflicts
 from fedcore.secure_aggregation.client import SecureAggregationClient, demand_masks
 from fedcore.simulation.runner import SimulatedClients
+from fedcore.tasks.project import is_script
+from fedcore.transforms.clipping import Clipping
 from fedcore.transforms.registry import TRANSFORMS
 from fedcore.worker.contract import keep_contract
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
     from threading import Event
 
     from fedcore.client.options import WorkerOptions
+    from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Context, Task
     from fedcore.tensors.weights_file import WeightsFile
@@ -33,6 +37,10 @@ if TYPE_CHECKING:
 class Devices(Trainer, Protocol):
     """The trainer of a relay."""
 
+    @property
+    def max_norm(self) -> float | None:
+        """The relay's own limit on the norm of a device's update, if it has one."""
+
     def start(self, welcome: Welcome, state_dir: Path, heartbeat: HeartbeatThread) -> None:
         """Serve the devices, and return when enough of them are ready."""
 
@@ -40,8 +48,42 @@ class Devices(Trainer, Protocol):
         """Stop serving them."""
 
 
-def check_job(welcome: Welcome, options: WorkerOptions, *, relay: bool) -> None:
-    """Refuse a job that would bypass what this worker insists on, or that no valid spec gives.
+def options_in_effect(welcome: Welcome, options: WorkerOptions, devices: Devices | None) -> list[Option]:
+    """Return the options that apply to a worker: those of the job, as far as the welcome shows them, and the worker's own."""
+    has_other_methods = welcome.methods not in (None, ["train"])
+    clips = welcome.clip_norm is not None or (options.clip_norm is not None and welcome.evaluator is None)
+    limits = welcome.encoding or welcome.client_sums
+    in_effect = {
+        conflicts.SECURE_AGGREGATION: welcome.masking is not None,
+        conflicts.SIMULATION: welcome.client_sums is not None,
+        conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
+        conflicts.MAX_CHANGE: welcome.encoding is not None and welcome.encoding.max_change is not None,
+        conflicts.MAX_NORM: any(part is not None and part.max_norm is not None for part in (limits, devices)),
+        conflicts.PRIVACY: welcome.privacy is not None,
+        conflicts.RECORD_PRIVACY: welcome.privacy is not None,
+        conflicts.STRATEGY: welcome.methods is not None,
+        conflicts.OTHER_METHODS: has_other_methods,
+        conflicts.OTHER_REPLIES: has_other_methods,
+        conflicts.BASELINES: welcome.baselines,
+        conflicts.SITES: options.site,
+        conflicts.SCRIPT: is_script(options.entrypoint),
+        conflicts.RELAY: devices is not None,
+        conflicts.EVALUATOR: welcome.evaluator is not None,
+        conflicts.SITE_POLICY: options.policy or options.privacy_ledger,
+        **{codec.option: name == welcome.compression for name, codec in COMPRESSING.items()},
+        **{kind.option: path in welcome.transforms or (kind is Clipping and clips) for path, kind in TRANSFORMS.items()},
+    }
+    return [option for option, applies in in_effect.items() if applies]
+
+
+def refuse_conflicts(options: Sequence[Option]) -> None:
+    """Raise `WorkerExitError` if two of these options cannot be combined."""
+    if (conflict := conflicts.find_conflict(options)) is not None:
+        raise WorkerExitError(ExitStatus(ExitReason.INVALID, conflict.refusal))
+
+
+def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
+    """Refuse a welcome that is malformed, names an unknown feature, or lacks the secure aggregation that this worker insists on.
 
     Raises
     ------
@@ -50,22 +92,12 @@ def check_job(welcome: Welcome, options: WorkerOptions, *, relay: bool) -> None:
     """
     if options.secure_aggregation:
         demand_masks(welcome)
-    simulated, clips = welcome.client_sums is not None, options.clip_norm is not None or welcome.clip_norm is not None
-    protected = options.site or options.policy or options.privacy_ledger or welcome.masking or welcome.encoding
+    is_evaluator = welcome.evaluator is not None
+    training_terms = welcome.client_sums or welcome.masking or welcome.privacy or welcome.baselines
     unknown = [*(welcome.transforms.keys() - TRANSFORMS.keys()), *({welcome.compression} - {None, *COMPRESSING})]
     problems = {
-        "the job has simulated clients, and a site, a worker with --privacy-ledger or one with secure aggregation trains only as itself": (
-            simulated and protected
-        ),
         "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.encoding is None),
-        "this worker clips its updates, which cannot be done in a job with a strategy": clips and welcome.methods,
-        "differential privacy covers only the method train": welcome.privacy and set(welcome.methods or ()) - {"train"},
-        "a relay cannot take part in a job with simulated clients or differential privacy": (relay and (simulated or welcome.privacy)),
-        "the job wants this worker only to evaluate, and also sets terms for its training": (
-            welcome.evaluator is not None and (simulated or welcome.masking or welcome.privacy or welcome.baselines)
-        ),
-        "a relay cannot take the slot of a worker that only evaluates": relay and welcome.evaluator is not None,
-        "a job with differential privacy cannot have baselines": welcome.baselines and welcome.privacy,
+        "the job wants this worker only to evaluate, and also sets terms for its training": is_evaluator and training_terms,
         f"the job uses {', '.join(map(str, unknown))}, which this version of FedCore does not have; upgrade the worker": unknown,
     }
     for message, found in problems.items():

@@ -24,7 +24,7 @@ from fedcore.tensors.weights_file import WeightsFile
 from fedcore.transport.errors import CaFileError
 from fedcore.transport.http import HttpClient
 from fedcore.transport.observer import Observer
-from fedcore.worker.assembly import assemble, check_job
+from fedcore.worker.assembly import assemble, check_welcome, options_in_effect, refuse_conflicts
 from fedcore.worker.diagnosis import diagnose
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.errors import ModelGoneError, SessionLostError
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from fedcore.client.activity import Activity
     from fedcore.client.lifecycle import Client
     from fedcore.client.options import WorkerOptions
+    from fedcore.protocol.capabilities import Option
     from fedcore.simulation.runner import SimulatedClients
     from fedcore.worker.assembly import Devices
     from fedcore.worker.readiness import ReadinessFile
@@ -110,6 +111,8 @@ class WorkerLoop:
         self._options = options
         self._applied = options
         """The options after the site's policy has been applied to them."""
+        self._in_effect: list[Option] = []
+        """The options of the job and of this worker, with which each request of a strategy must be compatible."""
         self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
@@ -189,7 +192,9 @@ class WorkerLoop:
         welcome = self._session.register(Abilities(), stalled)
         policy.check_job(welcome)
         options = self._applied = policy.options(self._options)
-        check_job(welcome, options, relay=self._devices is not None)
+        check_welcome(welcome, options)
+        self._in_effect = options_in_effect(welcome, options, self._devices)
+        refuse_conflicts(self._in_effect)
         with self._heartbeat.activity(None):
             client, self._protection, self._baselines = assemble(
                 trainer, welcome, options, policy.rounded, self._heartbeat, self._stopping, policy.code_sha256
@@ -300,8 +305,8 @@ class WorkerLoop:
             raise WorkerExitError(
                 ExitStatus(ExitReason.INVALID, f"the coordinator calls {method[:64]!r}, which is not in strategy.methods")
             )
-        if request is not None and not request.call.is_additive and (welcome.masking or welcome.client_sums):
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, "the coordinator asks for single replies in a job that has only sums"))
+        if request is not None:
+            refuse_conflicts([*self._in_effect, *request.options])
         self._policy.check_reductions(["mean"] if request is None else request.call.reductions)
         self._policy.check_call(method, order.round, model.body, None if request is None else request.reply_layout.data_bytes)
         return request

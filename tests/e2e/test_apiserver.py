@@ -122,6 +122,12 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param(
             {"workers.data": [{"indexes": "0", "volume": {"hostPath": {"path": "/"}}, "mountPath": "/d"}]}, "hostPath", id="host path"
         ),
+        pytest.param(
+            {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}, "aggregation": {"clipNorm": 1}},
+            "cannot be used with a strategy that does more than train",
+            id="clipping replies that are no updates",
+        ),
+        pytest.param({"privacy": {"epsilon": 1, "revealMetrics": True}}, "use privacy.metrics instead", id="exact metrics of records"),
         pytest.param({"aggregation": {"clipNorm": 1.5, "maxNorm": 1}}, "clipNorm must not be greater", id="clipping too little"),
         pytest.param({"transport.exactBytes": 0}, "need secure aggregation", id="exact bytes without masks"),
         pytest.param({"workload.epochs": 0.05}, "epochs must be between", id="epochs below the default minimum"),

@@ -206,8 +206,8 @@ DIRECT = """
     [
         (DIRECT, [], "uses Grid.get_node_ids() directly at app.py:"),
         ("server.main()(lambda grid, context: None)", [], "without starting a strategy"),
-        (server("FedAdam()"), [SECURE], "FedAdam is not stock FedAvg, so the app needs each update, but secure aggregation"),
-        (server("FedAdam()"), ["--simulate"], "run it without --simulate"),
+        (server("FedAdam()"), [SECURE], "FedAdam is not stock FedAvg, and a strategy that needs each reply cannot be used with secure"),
+        (server("FedAdam()"), ["--simulate"], "run it without simulation"),
         (server("FedAdam()"), ["quorum.percent=50"], "every node that it selects must reply"),
         (server("FedAdam()"), ["workers.maxSamples=4"], "maxSamples would not limit that"),
         (server("FedAvg(min_available_nodes=5)"), ["--workers", 4], "needs 5 nodes, but there are 4"),

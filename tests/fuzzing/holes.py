@@ -22,7 +22,9 @@ HOLES = {
         )
     ],
     "the other sites train for no epochs": [(_CLIENT, "not lowest <= order.work.epochs <= highest", "False")],
-    "simulated clients bypass secure aggregation": [("worker/assembly.py", "simulated and protected", "False")],
+    "simulated clients bypass secure aggregation": [
+        ("worker/assembly.py", "SIMULATION: welcome.client_sums is not None", "SIMULATION: False")
+    ],
     "a rejection quotes a value": [
         ("secure_aggregation/encoding.py", "has a value that changes by more", "changes by {largest}, which is more"),
         ("worker/worker.py", '"declined": declined, "detail": ""', '"declined": declined'),

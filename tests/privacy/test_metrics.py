@@ -8,7 +8,7 @@ from sklearn.metrics import roc_auc_score
 from fedcore.metrics.pooling import combine
 from fedcore.privacy import metrics
 from fedcore.privacy.metrics import as_evaluation, noisy_metrics
-from fedcore.spec.models import Privacy
+from fedcore.spec import Spec
 from support.noise import RecordedNoise
 
 RANGES = {"accuracy": (0.0, 1.0), "loss": (-1.0, 5.0)}
@@ -57,13 +57,13 @@ def test_a_metric_that_would_be_mostly_noise_is_withheld():
     [
         ({"metrics": [{"name": "loss", "min": 5, "max": 5}]}, "5 is not above min"),
         ({"metrics": [{"name": "loss", "max": 5}] * 2}, "a name appears twice"),
-        ({"metrics": [{"name": "loss", "max": 5}], "unit": "client"}, "need the unit record or patient"),
-        ({"revealMetrics": True}, "use metrics instead"),
+        ({"metrics": [{"name": "loss", "max": 5}], "unit": "client"}, "only the coordinator adds noise"),
+        ({"revealMetrics": True}, "use privacy.metrics instead"),
     ],
 )
 def test_metrics_that_cannot_be_protected_are_refused(privacy, said):
     with pytest.raises(ValidationError, match=said):
-        Privacy.model_validate({"epsilon": 1, **privacy})
+        Spec.model_validate({"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 1}, "privacy": {"epsilon": 1, **privacy}})
 
 
 def scored(records, seed=0):

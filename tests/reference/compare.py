@@ -44,6 +44,7 @@ def run(scenario):
 
 
 def check(scenario):
+    """Raise AssertionError if a job differs from the reference, and otherwise return its record."""
     job, (record, start_file) = model.Job(scenario.spec), run(scenario)
     continued = max((event["seq"] for event in record.events if event["event"] == "run_continued"), default=0)
     record.events = [
@@ -58,7 +59,7 @@ def check(scenario):
     if ((job.private and retrained) or len(record.ledger) > len({one.round for one in record.ledger})) and end["reason"] != reason:
         assert "privacy budget" in end["message"], end
         if end["phase"] == "Failed":
-            return
+            return record
     else:
         assert end["reason"] == reason, end
     closed = {event["round"]: event for event in record.events if event["event"] == "round_closed" and event["outcome"] != "aborted"}
@@ -97,6 +98,7 @@ def check(scenario):
         check_baselines(job, record, expected, unknown)
     for index, devices in record.relays.items():
         check_clients(devices, dict(enumerate(expected.clients[index].devices)), expected.models[-1])
+    return record
 
 
 def find_unknown_clients(job, record, expected):

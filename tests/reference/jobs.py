@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import ValidationError
 
 from fedcore.auth.keys import public_text
+from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES, REQUEST_ARGUMENTS
 from fedcore.spec import Spec
 from tests.reference.model import OPTIMIZERS, Job
 from tests.reference.task import TRAITS
@@ -21,13 +22,19 @@ from tests.reference.task import TRAITS
 SHORT_RUN, LONG_RUN = range(200), range(10_000)
 """The seeds of ``make test`` and ``make test-long``."""
 
-_DRIFTING, _MAXIMUM = "tests.reference.strategies:Drifting", "tests.reference.strategies:Maximum"
+_STRATEGIES = {
+    "fedcore.strategy:FedAvg": [],
+    "tests.reference.strategies:Scheduled": [REQUEST_ARGUMENTS],
+    "tests.reference.strategies:Drifting": [OTHER_REPLIES],
+    "tests.reference.strategies:Maximum": [OTHER_REPLIES, EACH_REPLY],
+}
+"""The strategies that are drawn, and how their requests differ from plain training."""
 BASE = {"rounds": 3, "workers.replicas": 4, "quorum.percent": 100, "task.entrypoint": "tests.reference.task:AwkwardTask"}
 OPTIONS = {
     "seed": [1, 2**31 - 1],
     "rounds": [1, 5],
     "task.initialWeights": ["start.safetensors"],
-    "strategy.entrypoint": ["fedcore.strategy:FedAvg", _DRIFTING, _MAXIMUM],
+    "strategy.entrypoint": [*_STRATEGIES],
     "strategy.parameters": [True],
     "workers.replicas": [1, 2, 3, 5, 6],
     "workers.evaluators": [1, 2],
@@ -217,7 +224,8 @@ def is_accepted(options):
         spec = Spec.model_validate(nest(expand(options)))
     except ValidationError:
         return False
-    return not (options.get("strategy.entrypoint") == _MAXIMUM and spec.step_order.hides_replies)  # refused by ``fedcore validate``
+    requests = _STRATEGIES.get(options.get("strategy.entrypoint"), [])  # the job would fail at the first one that is refused
+    return not any(str(option) in spec.step_order.refused_requests for option in requests)
 
 
 def complete(pair):

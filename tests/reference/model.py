@@ -316,7 +316,8 @@ class Client:
         job, self.context.state = self.job, deepcopy(self.state)
         seed_global_generators("train", seed, job.seed, self.index)
         private = SimpleNamespace(steps=math.ceil(epochs), clip=job.private_clip) if job.private else None  # with full batches
-        extra, config = {"visits": job.visits} if job.strategy == "Drifting" else {}, {"shift": job.strategy_scale / round_number}
+        extra = {"visits": job.visits} if job.strategy == "Drifting" else {}
+        config = {"shift": job.strategy_scale / round_number} if job.strategy in {"Scheduled", "Drifting"} else {}
         work = SimpleNamespace(epochs=epochs, seed=seed, round=round_number, private=private, extra=extra, config=config)
         result = self.task.train(deepcopy(base), work)
         weights = {name: rounded(result.weights[name], base[name]) for name in base}
@@ -469,6 +470,13 @@ def server_step(job, base, mean, state):
     return rounded(base + s.learningRate * step, base), (np.asarray(m, stored), np.asarray(v, stored))
 
 
+def nesterov_step(base, mean, momentum):
+    """Return a tensor and its momentum after DiLoCo's outer step (Douillard et al., 2023, arXiv:2311.08105), in the tensor's dtype."""
+    gradient = base - mean
+    momentum = 0.9 * momentum + gradient
+    return base - 0.7 * (gradient + 0.9 * momentum), momentum
+
+
 def pool_groups(job, groups):
     """Combine the metrics of all groups. Secure aggregation withholds a metric that too few clients of a group have."""
     return pool([pool(reports, job.min_cohort if job.secure else 1) for reports in groups])
@@ -564,6 +572,8 @@ def run(job, create_task, timing, start_file, relays, secrets):
             new[name] = scaled_mean(job, model[name], name, [[valid[i] for i in cohort] for cohort in timing.cohorts[number]], updates)
         for name in trained if job.optimizer else ():
             new[name], optimizer_state[name] = server_step(job, model[name], new[name], optimizer_state.get(name))
+        for name in trained if job.strategy == "DiLoCo" else ():
+            new[name], optimizer_state[name] = nesterov_step(model[name], new[name], optimizer_state.get(name, 0.0))
         model, _ = transmit(new, model, trained, job.download, {})
         result.models.append(model)
         job.visits = job.visits + np.array([sum(counted), len(counted)]) + result.rounds[number].samples  # the state of Drifting

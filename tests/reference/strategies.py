@@ -5,6 +5,13 @@ import numpy as np
 from fedcore.strategy import FedAvg, Request
 
 
+class Scheduled(FedAvg):
+    """Only trains, but with a config that changes from round to round."""
+
+    def request(self, state, round_number):
+        return Request("train", state, config={"shift": float(self.context.parameters.get("scale", 1)) / round_number})
+
+
 class Drifting(FedAvg):
     """Has a state besides the model, sends extra arrays and a config, and mixes a mean with a sum over whoever answers."""
 

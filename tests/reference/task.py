@@ -98,8 +98,9 @@ class AwkwardTask:
     def train(self, weights, work):
         generator, state = np.random.default_rng(work.seed), self.context.state
         shift = self.split + self._draw("train", work.round) + (self.context.replicas + self.context.seed % 7) / 10
-        if "visits" in work.extra:  # see strategies.Drifting
-            shift += work.config["shift"] + float(work.extra["visits"] @ [0.1, 0.01])
+        shift += work.config.get("shift", 0.0)  # see strategies.py
+        if "visits" in work.extra:
+            shift += float(work.extra["visits"] @ [0.1, 0.01])
         if work.private is not None:  # the noise is secret, so only the plan affects the update
             shift += work.private.steps * work.private.clip
         if isinstance(work.private, PrivateSteps):

@@ -45,6 +45,23 @@ def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_
         check(Scenario(0, spec, Faults(coordinator_crashes={request}), {}))
 
 
+@pytest.mark.torch
+@pytest.mark.parametrize("killed_at", [5, 10, 15, 20])
+def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_coordinator_is_killed(killed_at):
+    options = {
+        "strategy.entrypoint": "fedcore.cli.templates.diloco.task:DiLoCo",
+        "rounds": 5,
+        "transport.upload": "int8",
+        "transport.download": "int8",
+        "aggregation.clipNorm": 0.4,
+        "evaluation.baselines": True,
+    }
+    spec = expand(options) | {"task.parameters": {"traits": "buffers large personal", "odd": ""}}
+    record = check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}), {}))
+    assert record.events[-1]["resume"] == 1
+    assert sum(event.get("model") == "alone" for event in record.events) == 4
+
+
 def test_a_job_with_crashes_replays_from_its_seed():
     scenario = next(one for one in map(draw, SHORT_RUN) if one.faults.coordinator_crashes and one.faults.worker_crashes)
     varying = {"time", "opened_at", "run_id"}

@@ -10,6 +10,7 @@ from tests.reference.compare import check
 from tests.reference.harness import WorkerProcess
 from tests.reference.jobs import Faults, Scenario, expand
 
+DELTAS = {"transport.download": "int8"}
 SECURE = {"security.secureAggregation.mode": "required"}
 
 
@@ -35,7 +36,9 @@ def requests_of_a_round(options):
     return count_requests(options, 3) - count_requests(options, 2)
 
 
-@pytest.mark.parametrize("options", [{}, {"transport.download": "int8"}], ids=["weights", "deltas"])
+@pytest.mark.parametrize(
+    "options", [{}, DELTAS, DELTAS | {"strategy.entrypoint": "fedcore.strategy:FedAvg"}], ids=["weights", "deltas", "deltas of a strategy"]
+)
 def test_a_round_takes_one_request(options):
     assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
 

@@ -92,8 +92,12 @@ def expected_walk():
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "faults"),
-    [({}, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), ({"security.secureAggregation.mode": "required"}, Faults())],
-    ids=["restarts", "secure"],
+    [
+        ({}, Faults(coordinator_crashes={12}, worker_crashes={8, 15})),
+        ({"security.secureAggregation.mode": "required"}, Faults()),
+        ({"strategy.entrypoint": "fedcore.strategy:FedAvg"}, Faults()),
+    ],
+    ids=["restarts", "secure", "strategy"],
 )
 def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(tmp_path, monkeypatch, options, faults):
     record = job(tmp_path, monkeypatch, options, faults)
@@ -213,7 +217,7 @@ def spec_of(task, **more):
     ("task", "more", "message"),
     [
         ({}, {"simulation": {"clients": 4}}, "cannot be used with simulation"),
-        ({}, {"strategy": {"entrypoint": "a:b"}}, "cannot be used with strategy"),
+        ({}, {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}}, "with a strategy that does more than train"),
         ({}, {"evaluation": {"baselines": True}}, "would overwrite the files"),
         ({"entrypoint": "a:b"}, {}, "exactly one of entrypoint and script"),
         ({"parameters": {"a": "b"}}, {}, "use script.args"),

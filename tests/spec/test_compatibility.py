@@ -5,12 +5,26 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
+from fedcore.protocol import conflicts
+from fedcore.protocol.capabilities import Option
 from fedcore.spec import Spec
 from fedcore.spec.compatibility import reference_page
 
 SIMULATED = {"simulation": {"clients": 40}}
 ONE_SITE = {"workers": {"replicas": 2, "sites": [{"name": "a", "indexes": "0"}]}, "security": {"secureAggregation": {"mode": "off"}}}
 CLIENT_LEVEL = {"privacy": {"unit": "client", "epsilon": 1.0}}
+TRAINS = {"strategy": {"entrypoint": "a:b"}}
+COUNTS = {"strategy": {"entrypoint": "a:b", "methods": ["train", "counts"]}}
+NEED_UPDATES = [
+    {"transport": {"upload": "int8"}},
+    {"transport": {"download": "bfloat16"}},
+    {"transport": {"maxChange": 1.0}, "security": {"secureAggregation": {"mode": "required"}}},
+    {"aggregation": {"clipNorm": 1.0}},
+    {"aggregation": {"maxNorm": 1.0}},
+    {"aggregation": {"compareUpdates": True}},
+    {"evaluation": {"baselines": True}},
+    {"task": {"script": {"path": "train.py"}}},
+]
 TRIMMED = {"algorithm": "trimmedmean", "serverOptimizer": "fedadam"}
 
 
@@ -38,10 +52,14 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
         *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"maxChange": 3.0}, {"exactBytes": 0})),
-        ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "needs the algorithm fedavg or trimmedmean"),
+        ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "is a server optimizer already"),
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
         ({**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}}, "client cannot be used with secure aggregation"),
+        ({**TRAINS, **CLIENT_LEVEL}, "client cannot be used with strategy"),
+        ({**TRAINS, "aggregation": {"algorithm": "fedadam"}}, "other than fedavg cannot be used with strategy"),
+        ({**TRAINS, "aggregation": {"serverOptimizer": "fedadam"}}, "serverOptimizer cannot be used with strategy"),
+        ({**COUNTS, "privacy": {"epsilon": 1.0}}, "privacy cannot be used with strategy.methods other than train"),
         ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
         ({**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}}, "publishes only the noisy mean"),
         ({**CLIENT_LEVEL, "quorum": {"lateRounds": 1}}, "gives all clients the same weight"),
@@ -51,6 +69,22 @@ def test_options_that_work_together(parts):
 def test_an_option_that_would_have_no_effect_is_refused(parts, message):
     with pytest.raises(ValidationError, match=message):
         spec(**parts)
+
+
+@pytest.mark.parametrize("parts", NEED_UPDATES, ids=str)
+def test_an_option_for_updates_needs_a_strategy_that_only_trains(parts):
+    assert str(conflicts.OTHER_REPLIES) in spec(**TRAINS, **parts).step_order.refused_requests
+    with pytest.raises(ValidationError, match="cannot be used with a strategy that does more than train"):
+        spec(**COUNTS, **parts)
+
+
+def test_without_such_options_a_strategy_may_request_anything():
+    assert spec(**TRAINS).step_order.refused_requests == {}
+
+
+def test_each_declared_option_is_on_the_page():
+    page = reference_page()
+    assert [str(option) for option in vars(conflicts).values() if isinstance(option, Option) and f"| {option} |" not in page] == []
 
 
 def test_the_page_is_up_to_date():

@@ -120,6 +120,29 @@ class Noisy(Strategy):
     update = request
 
 
+class Descent(FedAvg):
+    """Only trains, until round 2. There it does what its parameter ``then`` names."""
+
+    def start(self, weights):
+        return {"center": np.zeros(FEATURES), "beta": np.zeros(FEATURES)}
+
+    def request(self, state, round_number):
+        match self.context.parameters["then"] if round_number == 2 else None:
+            case "sum":
+                return Request("train", state, reduce="sum")
+            case "part":
+                return Request("train", state, reply={"beta": state["beta"]})
+            case "config":
+                return Request("train", state, config={"rate": 0.02})
+            case "grow":
+                return Request("train", state | {"center": np.zeros((1, FEATURES))})
+        return Request("train", state)
+
+    def update(self, state, replies):
+        is_done = self.context.parameters["then"] == "done" and state["beta"].any()
+        return Done({"center": np.arange(FEATURES) / 7, "beta": replies["beta"]}) if is_done else dict(replies)
+
+
 class Collect(Strategy):
     needs_each_reply = True
 

@@ -111,12 +111,44 @@ def test_concat_takes_any_length(faults, tmp_path):
     np.testing.assert_array_equal(record.model["concat"], study.pooled(range(4))[1])
 
 
-@pytest.mark.parametrize(("options", "why"), [(SECURE, "secure aggregation reveals only"), (SIMULATED, "a simulation adds")])
+@pytest.mark.parametrize(("options", "why"), [(SECURE, "with secure aggregation"), (SIMULATED, "with simulation")])
 def test_single_replies_are_refused_before_any_is_sent(options, why, tmp_path):
     record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "each"}, **options})
     assert ending(record)[0] == "StrategyFailed"
     assert why in ending(record)[1]
     assert not record.trainings
+
+
+def descend(folder, then, options):
+    return run(folder, "Descent", {"strategy.methods": ["train"], "strategy.parameters": {"then": then}, "rounds": 3, **options})
+
+
+@pytest.mark.parametrize(
+    ("then", "options", "why"),
+    [
+        ("sum", {"aggregation.clipNorm": 1.0}, "aggregation.clipNorm cannot be used with a strategy that does more than train"),
+        ("part", {"transport.upload": "int8"}, "transport.upload int8 cannot be used with a strategy that does more than train"),
+        ("grow", {"transport.upload": "int8"}, "the weights differ from the previous round's in the name, dtype or shape of center"),
+        ("config", {"transport.download": "int8"}, "transport.download cannot be used with a request with extra or config"),
+        ("config", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra or config"),
+    ],
+)
+def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, options, why, tmp_path):
+    record = descend(tmp_path, then, options)
+    reason, message = ending(record)
+    assert (reason, why in message, "in request:" in message) == ("StrategyFailed", True, True), message
+    assert {number for _, number in record.trainings} == {1}
+
+
+@pytest.mark.parametrize("then", ["sum", "grow"])
+def test_without_such_an_option_the_request_is_answered(then, tmp_path):
+    assert ending(descend(tmp_path, then, {}))[0] == "Completed"
+
+
+def test_compressed_downloads_do_not_round_the_result_of_done(tmp_path):
+    record = descend(tmp_path, "done", {"transport.download": "int8"})
+    assert record.model["center"].tolist() == [0, 1 / 7, 2 / 7]
+    assert [as_bytes(record.finished[index]) for index in range(4)] == [as_bytes(record.model)] * 4
 
 
 def test_a_strategy_may_be_done_at_once(tmp_path):

@@ -50,7 +50,7 @@ def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monke
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     write_job(tmp_path, "Collect", security={"secureAggregation": {"mode": "required"}})
     assert validate([tmp_path]) == 2
-    assert "needs each reply (needs_each_reply), but secure aggregation" in capsys.readouterr().err
+    assert "a strategy that needs each reply cannot be used with secure aggregation" in capsys.readouterr().err
 
 
 @pytest.mark.slow

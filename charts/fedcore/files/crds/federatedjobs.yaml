@@ -160,7 +160,9 @@ spec:
                       type: string
                       maxLength: 4096
                   methods:
-                    description: Methods of the task that the strategy may call. Sites approve this list.
+                    description: 'Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping,
+
+                      baselines and scripts.'
                     type: array
                     minItems: 1
                     maxItems: 16
@@ -628,8 +630,6 @@ spec:
                     type: boolean
                     default: false
                 x-kubernetes-validations:
-                - message: serverOptimizer needs the algorithm fedavg or trimmedmean
-                  rule: '!has(self.serverOptimizer) || self.algorithm in [''fedavg'', ''trimmedmean'']'
                 - message: clipNorm must not be greater than maxNorm
                   rule: '!has(self.clipNorm) || !has(self.maxNorm) || self.clipNorm <= self.maxNorm'
               transport:
@@ -930,11 +930,6 @@ spec:
                     type: boolean
                     default: false
                 required: [epsilon]
-                x-kubernetes-validations:
-                - message: metrics needs the unit record or patient
-                  rule: self.unit != 'client' || size(self.metrics) == 0
-                - message: revealMetrics needs the unit client; use metrics
-                  rule: self.unit == 'client' || !self.revealMetrics
             required: [task, rounds, workers]
             x-kubernetes-validations:
             - message: quorum.minWorkers must not be greater than workers.replicas, without the evaluators
@@ -945,10 +940,6 @@ spec:
               rule: has(self.security.secureAggregation.mode) || !(size(self.workers.sites) in [1, 2])
             - message: transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation
               rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) || !(has(self.transport.exactBytes) || has(self.transport.maxChange) || has(self.transport.upload) && self.transport.upload.startsWith(''fixed''))'
-            - message: a strategy does its own aggregation; remove aggregation.algorithm and serverOptimizer
-              rule: '!has(self.strategy) || self.aggregation.algorithm == ''fedavg'' && !has(self.aggregation.serverOptimizer)'
-            - message: differential privacy covers only the method train; remove the others from strategy.methods
-              rule: '!has(self.strategy) || !has(self.privacy) || self.strategy.methods == [''train'']'
             - message: workers.replicas must not be greater than the number of simulated clients in a round
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
@@ -985,6 +976,8 @@ spec:
               rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
+            - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is a server optimizer already; remove one of the two'
+              rule: '!(has(self.aggregation.serverOptimizer) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi''])'
             - message: 'aggregation.maxShare cannot be used with quorum.lateRounds: it currently needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.quorum.lateRounds) && self.quorum.lateRounds != 0)'
             - message: 'aggregation.compareUpdates cannot be used with quorum.lateRounds: it needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
@@ -997,32 +990,46 @@ spec:
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.compareUpdates cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
               rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
+            - message: 'privacy.metrics cannot be used with privacy.unit client: it needs workers that add noise themselves, but with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data'
+              rule: '!(has(self.privacy) && has(self.privacy.metrics) && size(self.privacy.metrics) > 0 && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'quorum.workersPerRound cannot be used with privacy.unit client: it needs a sample of fixed size that may be published, but client-level privacy needs a secret sample of random size; use simulation.clientsPerRound'
               rule: '!(has(self.quorum.workersPerRound) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
-            - message: 'transport.upload bfloat16 cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && has(self.strategy))'
-            - message: 'transport.upload int8 cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && has(self.strategy))'
-            - message: 'quorum.lateRounds cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
+            - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient: it needs to publish exact metrics, but those would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
+              rule: '!(has(self.privacy) && has(self.privacy.revealMetrics) && self.privacy.revealMetrics != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
+            - message: 'aggregation.algorithm other than fedavg cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && has(self.strategy))'
+            - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+              rule: '!(has(self.aggregation.serverOptimizer) && has(self.strategy))'
+            - message: 'quorum.lateRounds cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
               rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.strategy))'
-            - message: 'aggregation.clipNorm cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.clipNorm) && has(self.strategy))'
             - message: 'aggregation.maxShare cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.strategy))'
-            - message: 'transport.download cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && has(self.strategy))'
-            - message: 'transport.maxChange cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.maxChange) && has(self.strategy))'
-            - message: 'aggregation.maxNorm cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.maxNorm) && has(self.strategy))'
-            - message: 'aggregation.compareUpdates cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.strategy))'
-            - message: 'privacy.unit client cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
+            - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy))'
-            - message: 'evaluation.baselines cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.strategy))'
-            - message: 'task.script cannot be used with strategy: it needs updates that start from the global model, but a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
-              rule: '!(has(self.task.script) && has(self.strategy))'
+            - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'transport.upload bfloat16 cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'transport.upload int8 cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'quorum.lateRounds cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.aggregation.clipNorm) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'transport.download cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'transport.maxChange cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.transport.maxChange) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'aggregation.maxNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.aggregation.maxNorm) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'aggregation.compareUpdates cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'privacy.unit client cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'evaluation.baselines cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+            - message: 'task.script cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
+              rule: '!(has(self.task.script) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
             - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'

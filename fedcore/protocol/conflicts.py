@@ -1,0 +1,162 @@
+"""The options that rule out other options, and how to find two that conflict.
+
+Algorithms, codecs and transforms declare their own `Option`; all others are declared here. Both sides use these declarations: the job's
+validation (`fedcore.spec.compatibility`), and each worker, which does not trust the coordinator to have validated anything.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedcore.protocol.capabilities import Capability, Option
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+# Fields of a job
+
+SECURE_AGGREGATION = Option(
+    "security.secureAggregation.mode",
+    ("required",),
+    name="secure aggregation",
+    needs_for_now={Capability.OWN_WORKER},
+    removes={Capability.EACH_UPDATE: "the coordinator sees only their sum"},
+)
+SIMULATION = Option(
+    "simulation",
+    needs={Capability.OWN_TASK},
+    removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"},
+)
+OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
+SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION, Capability.PLAIN_AGGREGATE})
+DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.MODEL_ONLY})
+MAX_CHANGE = Option("transport.maxChange", needs={Capability.DELTA})
+MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
+COMPARE_UPDATES = Option(
+    "aggregation.compareUpdates",
+    needs={Capability.DELTA, Capability.ONE_ROUND, Capability.PUBLIC_NORMS},
+    needs_for_now={Capability.OWN_WORKER},
+)
+PRIVACY = Option(
+    "privacy",
+    needs={Capability.TRAIN_ONLY},
+    removes={Capability.EXACT_TRAINING: "the privacy budget does not cover that"},
+)
+RECORD_PRIVACY = Option(
+    "privacy.unit",
+    ("record", "patient"),
+    needs_for_now={Capability.OWN_TASK},
+    removes={Capability.EXACT_METRICS: "those would reveal records"},
+)
+CLIENT_PRIVACY = Option(
+    "privacy.unit",
+    ("client",),
+    needs={Capability.DELTA, Capability.SUM},
+    needs_for_now={Capability.EACH_UPDATE, Capability.BUILT_IN_AGGREGATION},
+    removes={
+        Capability.SAMPLE_WEIGHTS: "client-level privacy gives all clients the same weight",
+        Capability.PUBLIC_SAMPLE: "client-level privacy needs a secret sample of random size",
+        Capability.PUBLIC_NORMS: "client-level privacy publishes only the noisy mean, for which privacy.clip limits each update",
+        Capability.LOCAL_NOISE: "with client-level privacy, only the coordinator adds noise",
+    },
+)
+NOISY_METRICS = Option("privacy.metrics", needs={Capability.LOCAL_NOISE}, advice="remove it, or use privacy.revealMetrics for public data")
+REVEAL_METRICS = Option(
+    "privacy.revealMetrics",
+    needs={Capability.EXACT_METRICS},
+    advice="use privacy.metrics instead, such as [{name: accuracy, max: 1}]",
+)
+STRATEGY = Option(
+    "strategy",
+    removes={
+        Capability.BUILT_IN_AGGREGATION: "a strategy does that itself",
+        Capability.SAMPLE_WEIGHTS: "a strategy relies on the true weights",
+    },
+)
+OTHER_METHODS = Option(
+    "strategy.methods",
+    name="strategy.methods other than train",
+    removes={Capability.TRAIN_ONLY: "other methods add no noise"},
+)
+OTHER_REPLIES = Option(
+    "strategy.methods",
+    name="a strategy that does more than train",
+    removes={Capability.DELTA: "such a strategy's replies may be anything"},
+)
+"""Other methods show this in the job's spec. A request can also show it: by asking ``train`` for anything but the mean of the models."""
+BASELINES = Option(
+    "evaluation.baselines",
+    needs={Capability.DELTA, Capability.EXACT_TRAINING},
+    needs_for_now={Capability.SECOND_TASK, Capability.MODEL_ONLY},
+)
+WORKERS_PER_ROUND = Option(
+    "quorum.workersPerRound",
+    needs={Capability.OWN_WORKER, Capability.PUBLIC_SAMPLE},
+    advice="use simulation.clientsPerRound",
+)
+SITES = Option("workers.sites", needs={Capability.OWN_WORKER})
+SCRIPT = Option(
+    "task.script",
+    needs={Capability.OWN_WORKER, Capability.DELTA},
+    needs_for_now={Capability.EXACT_TRAINING},
+    removes={Capability.SECOND_TASK: "a second run of a script would overwrite the files of the first"},
+    advice="write the script as a task (task.entrypoint)",
+)
+
+# Requests of a strategy
+
+EACH_REPLY = Option(
+    name="a strategy that needs each reply",
+    needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
+    advice="run it without simulation",
+)
+REQUEST_ARGUMENTS = Option(
+    name="a request with extra or config",
+    removes={Capability.MODEL_ONLY: "these arguments can change from round to round"},
+)
+
+# Settings of one worker
+
+RELAY = Option(name="a relay", removes={Capability.OWN_TASK: "a relay passes the work on to its devices"})
+EVALUATOR = Option(name="a worker that only evaluates", needs_for_now={Capability.OWN_TASK})
+SITE_POLICY = Option(name="a site's policy or privacy ledger", needs={Capability.OWN_WORKER})
+
+
+class Conflict(NamedTuple):
+    """``option`` needs a ``capability`` that ``other`` removes."""
+
+    option: Option
+    other: Option
+    capability: Capability
+
+    @property
+    def reason(self) -> str:
+        """Why the two cannot be combined."""
+        needs = "needs" if self.capability in self.option.needs else "currently needs"
+        return f"it {needs} {self.capability.value}, but {self.other.removes[self.capability]}"
+
+    @property
+    def refusal(self) -> str:
+        """The two options, and why they cannot be combined."""
+        return f"{self.option} cannot be used with {self.other}: {self.reason}"
+
+    @property
+    def message(self) -> str:
+        """The refusal, with advice for the author of the job."""
+        if SECURE_AGGREGATION in (self.option, self.other):
+            return f'{self.refusal}; change it, or set {SECURE_AGGREGATION.path} to "off"'
+        return f"{self.refusal}; {self.option.advice or 'remove one of the two'}"
+
+
+def find_conflicts(options: Sequence[Option]) -> Iterator[Conflict]:
+    """Yield each pair of these options that cannot be combined."""
+    for other in options:
+        for option in options:
+            lacking = [capability for capability in other.removes if capability in option.needs or capability in option.needs_for_now]
+            if lacking and option is not other:
+                yield Conflict(option, other, lacking[0])
+
+
+def find_conflict(options: Sequence[Option]) -> Conflict | None:
+    """Return the first pair of these options that cannot be combined, or None."""
+    return next(find_conflicts(options), None)
