@@ -4,7 +4,7 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 EXAMPLES  := $(VENV)/examples
 FLOWER    := $(VENV)/flower
-# The versions of flwr that fedcore/flower/project.py accepts; the newest is last.
+# The versions of flwr that fedcore/integrations/flower/project.py accepts; the newest is last.
 FLWR_VERSIONS := 1.40 1.41 1.42
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
@@ -32,7 +32,7 @@ $(BIN)/uv:
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check "uv>=0.8"
 
-$(VENV)/.base: pyproject.toml requirements.lock hatch_build.py fedcore/tensors/kernels.c | $(BIN)/uv
+$(VENV)/.base: pyproject.toml requirements.lock hatch_build.py fedcore/aggregation/tensors/kernels.c | $(BIN)/uv
 	$(INSTALL) . && touch $@
 
 $(VENV)/.report: $(VENV)/.base
@@ -92,9 +92,9 @@ examples: $(EXAMPLES)/.done flower ## Run the templates of `fedcore init` that n
 
 flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, and compare them with the simulation of the newest
 	for version in $(FLWR_VERSIONS); do \
-		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/flower/test_apps.py || exit; \
+		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower/test_apps.py || exit; \
 	done
-	$(FLOWER)/bin/python -m pytest --quiet --capture no --timeout 900 tests/flower/test_against_flower.py
+	$(FLOWER)/bin/python -m pytest --quiet --capture no --timeout 900 tests/integrations/flower/test_against_flower.py
 
 e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
 	@$(MAKE) $(TOGETHER) test-with-nodes test-without-nodes MARKS=apiserver TEST_PROCESSES=0
@@ -157,8 +157,8 @@ dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures for do
 	$(BIN)/python -m tests.dashboards.pictures
 
 report-pictures: $(VENV)/.dev ## Draw the report of examples/trial, after its prepare.py; with HEART=folder also the live page of bench/heart.yaml
-	$(BIN)/python -m tests.report.pictures report examples/trial/job.yaml
-	$(if $(HEART),FEDCORE_DATA=$(abspath $(HEART)) PYTHONPATH=$(CURDIR) $(BIN)/python -m tests.report.pictures live-page bench/heart.yaml)
+	$(BIN)/python -m tests.reporting.pictures report examples/trial/job.yaml
+	$(if $(HEART),FEDCORE_DATA=$(abspath $(HEART)) PYTHONPATH=$(CURDIR) $(BIN)/python -m tests.reporting.pictures live-page bench/heart.yaml)
 
 lock: $(BIN)/uv ## Update requirements.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) --universal --all-extras --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock

@@ -1,4 +1,4 @@
-"""Build hook that compiles `fedcore/tensors/kernels.c`. Without a C compiler, the package uses numpy instead."""
+"""Build hook that compiles `fedcore/aggregation/tensors/kernels.c`. Without a C compiler, the package uses numpy instead."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-LIBRARY = "fedcore/tensors/_kernels.so"
+LIBRARY = "fedcore/aggregation/tensors/_kernels.so"
 FLAGS = ["-O3", "-std=gnu11", "-ffp-contract=off", "-shared", "-fPIC"]
 PLAIN = ["-DWIDEST="]
 """Fallback for compilers that fail to build a version for each kind of processor."""
@@ -63,7 +63,7 @@ class KernelsHook(BuildHookInterface):
             return "no C compiler found"
         if struct.calcsize("P") != 8:
             return "Python is not a 64-bit version"
-        command = [*wanted, *FLAGS, "-o", str(library), str(Path(self.root) / "fedcore/tensors/kernels.c")]
+        command = [*wanted, *FLAGS, "-o", str(library), str(Path(self.root) / "fedcore/aggregation/tensors/kernels.c")]
         for more in ([], PLAIN):
             done = subprocess.run([*command, *more], capture_output=True, text=True, check=False)
             if not done.returncode:

@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from fedcore.flower.detection import PYPROJECT, is_flower_app
-from fedcore.flower.project import FlowerProject
+from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+from fedcore.integrations.flower.project import FlowerProject
 
 _ROWS = 600
 _OPTIONS = {"embedded-devices": "dataset-path=fashion", "supernode-authentication": "dataset-path=cifar"}

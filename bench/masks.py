@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 
 from bench.figures import machine, spread
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.privacy.secure_aggregation.encoding import EncodedUpdate, SecureCodec
+from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.protocol.messages import FixedPointEncoding
-from fedcore.secure_aggregation.encoding import EncodedUpdate, SecureCodec
-from fedcore.secure_aggregation.masks import Masks
-from fedcore.tensors.safetensors_header import Layout, Tensor
-from fedcore.tensors.update import ModelBytes, Update
 
 
 def measure_masks(workers: int, megabytes: float, repeats: int, flower: Path | None = None) -> dict[str, Any]:

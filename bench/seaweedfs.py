@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedcore.files.lock import lock_file
+from fedcore._util.files.lock import lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

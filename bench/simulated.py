@@ -19,7 +19,7 @@ import safetensors.numpy
 
 from bench.control import PIECE
 from bench.echo import SAMPLES, random_model
-from fedcore.auth.tokens import make_token, read_key
+from fedcore.protocol.auth.tokens import make_token, read_key
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import REPORT_HEADER, RPC_PATH, UpdateReport, uploads_path
 from fedcore.protocol.xmlrpc import encode_call, parse_response

@@ -33,10 +33,10 @@ __all__ = ["Run", "RunError", "__version__", "epochs", "federate", "log", "run"]
 
 TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
-    from fedcore.api.errors import RunError
-    from fedcore.api.runs import Run, run
-    from fedcore.scripts.loop import epochs, log
-    from fedcore.scripts.trainers import federate
+    from fedcore.integrations.scripts.loop import epochs, log
+    from fedcore.integrations.scripts.trainers import federate
+    from fedcore.local.api.errors import RunError
+    from fedcore.local.api.runs import Run, run
 
     __version__ = _build_version()
 else:
@@ -46,15 +46,15 @@ else:
         if name == "__version__":
             return _build_version()
         if name in {"Run", "RunError", "run"}:
-            from fedcore.api import runs
+            from fedcore.local.api import runs
 
             return getattr(runs, name)
         if name in {"epochs", "log"}:
-            from fedcore.scripts import loop
+            from fedcore.integrations.scripts import loop
 
             return getattr(loop, name)
         if name == "federate":
-            from fedcore.scripts.trainers import federate
+            from fedcore.integrations.scripts.trainers import federate
 
             return federate
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

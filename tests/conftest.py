@@ -12,7 +12,7 @@ from contextlib import suppress
 import pytest
 from hypothesis import settings
 
-from fedcore.process.launcher import importing, limit_threads
+from fedcore._util.process.launcher import importing, limit_threads
 from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
 
@@ -36,10 +36,10 @@ SLOW_FILES = (
     "docs/test_commands.py",
     "reference/",
     "local/test_live_page.py",
-    "properties/",
-    "report/trackers/test_backends.py",
+    "operator/test_random_histories.py",
+    "reporting/trackers/test_backends.py",
     "local/",
-    "experiments/test_runner.py",
+    "bench/experiments/test_runner.py",
     "bench/",
     "dashboards/test_local_run.py",
     "faults/",

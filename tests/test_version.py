@@ -32,7 +32,7 @@ def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path)
         shutil.copytree(REPOSITORY / package, tmp_path / package.rpartition("/")[2], ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     versions = [version_in(tmp_path)]
     assert versions == [version_in(REPOSITORY)]
-    for name in ("fedcore/text.py", "fedcore_operator/errors.py", "fedcore/new.py"):
+    for name in ("fedcore/_util/text.py", "fedcore_operator/errors.py", "fedcore/new.py"):
         with (tmp_path / name).open("a") as file:
             file.write("\n")
         versions.append(version_in(tmp_path))

@@ -7,7 +7,7 @@ from statistics import mean
 from typing import TYPE_CHECKING, ClassVar
 
 from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, per_point, shipped_digits, wrong_end
-from fedcore.text import count
+from fedcore._util.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -76,7 +76,7 @@ class AccuracyByWorkers:
     def draw(self, figure: Figure, rows: Sequence[Row]) -> None:
         """Draw every run, the mean and the range by number of workers, and the paper's values."""
         from bench.experiments.plots import draw_spread
-        from fedcore.report.plots import style
+        from fedcore.reporting.plots import style
 
         axes = figure.subplots()
         found = _by_workers(rows)

@@ -116,13 +116,13 @@ def failures(
 def _run(experiment: Experiment) -> None:
     missing = [name for name in _NEEDED if find_spec(name) is None]
     if missing:
-        from fedcore.report.write_report import INSTALL_HINT
+        from fedcore.reporting.write_report import INSTALL_HINT
 
         print(f"error: {' and '.join(missing)} not installed; {INSTALL_HINT}", file=sys.stderr)
         raise typer.Exit(_USAGE)
     from bench.experiments.runner import FIGURE, RESULTS, run_experiment
+    from fedcore._util.text import count
     from fedcore.protocol.run_files import REPORT
-    from fedcore.text import count
 
     done = run_experiment(experiment, Path("experiments"))
     if done.refused:

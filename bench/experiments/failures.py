@@ -8,12 +8,12 @@ from statistics import mean
 from typing import TYPE_CHECKING, ClassVar
 
 from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, per_point, wrong_end
+from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import worker_name
 from fedcore.spec import Quorum
 from fedcore.spec.quorum import required
 from fedcore.supervision.fault_injection import Kill
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -83,7 +83,7 @@ class KilledWorkers:
     def draw(self, figure: Figure, rows: Sequence[Row]) -> None:
         """Draw the durations of the round with the kills and the next one, and when runs without enough workers failed."""
         from bench.experiments.plots import draw_spread
-        from fedcore.report.plots import style
+        from fedcore.reporting.plots import style
 
         axes = figure.subplots()
         kills = sorted({int(row["killed"]) for row in rows})

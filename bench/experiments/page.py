@@ -5,10 +5,10 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import JOB
-from fedcore.report.html_page import Page, Table, picture, span
-from fedcore.text import count
+from fedcore.reporting.html_page import Page, Table, picture, span
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

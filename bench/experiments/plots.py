@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import mean
 from typing import TYPE_CHECKING
 
-from fedcore.report.plots import picture, style
+from fedcore.reporting.plots import picture, style
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

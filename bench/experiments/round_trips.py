@@ -7,11 +7,11 @@ from statistics import median
 from typing import TYPE_CHECKING, ClassVar
 
 from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, shipped_digits, wrong_end
+from fedcore._util.text import count
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.run_files import worker_name
-from fedcore.report.tables import quantile
+from fedcore.reporting.tables import quantile
 from fedcore.supervision.fault_injection import Slow
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -86,7 +86,7 @@ class RoundTrips:
         from matplotlib.colors import LogNorm
         from matplotlib.ticker import MaxNLocator
 
-        from fedcore.report.plots import style
+        from fedcore.reporting.plots import style
 
         cells = np.full((self.workers, self.rounds), np.nan)
         late = []
@@ -109,7 +109,7 @@ class RoundTrips:
         return image
 
     def _draw_spread(self, axes: Axes, rows: Sequence[Row]) -> None:
-        from fedcore.report.plots import style
+        from fedcore.reporting.plots import style
 
         accepted = [row for row in rows if row["result"] == Result.ACCEPTED and row["round_trip_s"] != ""]
         late = [row for row in rows if row["result"] == Result.STALE and row["round_trip_s"] != ""]

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING
 
 from bench.experiments.experiment import EndedRun
 from bench.experiments.page import arguments, experiment_page
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.text import count
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import JOB, REPORT
-from fedcore.report.run_directory import new_run_dir
+from fedcore.reporting.run_directory import new_run_dir
 from fedcore.supervision.processes import COMMAND, child_environment
 from fedcore.supervision.signals import delay_interrupt, interruptible
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -100,7 +100,7 @@ def run_experiment(experiment: Experiment, base: Path) -> ExperimentResult:
 
 def _write_report(experiment: Experiment, done: ExperimentResult) -> None:
     from bench.experiments.plots import draw_figure
-    from fedcore.report.html_page import render
+    from fedcore.reporting.html_page import render
 
     figure = draw_figure(experiment, done.rows)
     for kind, content in figure.items():

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from charts.dashboards.page import DOCS, fill
+from fedcore._util.process.metrics import EPOCHS, OPERATIONS, ROUNDS, Kind
 from fedcore.coordinator.metrics.catalogue import CATALOGUE as COORDINATOR
 from fedcore.coordinator.metrics.catalogue import PER_WORKER
-from fedcore.process.metrics import EPOCHS, OPERATIONS, ROUNDS, Kind
 from fedcore.worker.metrics import CATALOGUE as WORKER
 from fedcore_operator.metrics.catalogue import CATALOGUE as OPERATOR
 
 if TYPE_CHECKING:
-    from fedcore.process.metrics import Label, MetricDefinition
+    from fedcore._util.process.metrics import Label, MetricDefinition
 
 PAGE = DOCS / "metrics.md"
 _BUCKETS = {ROUNDS: "ROUNDS", OPERATIONS: "OPERATIONS", EPOCHS: "EPOCHS"}

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
+    from fedcore.aggregation.tensors.validation import Checked
     from fedcore.protocol.capabilities import Option
-    from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
-    from fedcore.tensors.validation import Checked
 
 
 class Algorithm(Protocol):

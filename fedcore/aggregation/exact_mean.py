@@ -16,18 +16,18 @@ import numpy as np
 
 from fedcore.aggregation.exact_sum import ExactSum
 from fedcore.aggregation.partial_sum import merge_partial_sum
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
+from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError, UpdateRefusedError
+from fedcore.aggregation.tensors.kernels import kernels
+from fedcore.aggregation.tensors.model_file import PartialSum
 from fedcore.protocol.messages import MAX_SAMPLES
-from fedcore.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
-from fedcore.tensors.errors import InvalidResultError, NoUpdatesError, UpdateRefusedError
-from fedcore.tensors.kernels import kernels
-from fedcore.tensors.model_file import PartialSum
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from fedcore.aggregation.exact_sum import Integers
-    from fedcore.tensors.dtypes import Dtype, Raw
-    from fedcore.tensors.model_file import BaseVersion, UpdateFile
+    from fedcore.aggregation.tensors.dtypes import Dtype, Raw
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
 
 
 StartAll: TypeAlias = "Callable[[Sequence[Callable[[], None]]], Callable[[], None]]"

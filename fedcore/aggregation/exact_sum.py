@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from fedcore.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind
-from fedcore.tensors.kernels import kernels
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind
+from fedcore.aggregation.tensors.kernels import kernels
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedcore.tensors.dtypes import Dtype, Exponents, Raw
+    from fedcore.aggregation.tensors.dtypes import Dtype, Exponents, Raw
 
 
 Integers: TypeAlias = "NDArray[np.int64]"

@@ -11,15 +11,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.exact_mean import Workspace
+from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, VersionWriter, Write
 from fedcore.protocol.capabilities import Option
-from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, VersionWriter, Write
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.aggregation.algorithms import RoundAggregation
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.tensors.validation import Checked
+    from fedcore.aggregation.tensors.validation import Checked
 
 
 class WeightedMean:

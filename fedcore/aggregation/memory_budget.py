@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore.aggregation.exact_sum import PLANE_BITS
-from fedcore.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT
 
 if TYPE_CHECKING:
-    from fedcore.tensors.dtypes import Exponents
-    from fedcore.tensors.validation import Checked
+    from fedcore.aggregation.tensors.dtypes import Exponents
+    from fedcore.aggregation.tensors.validation import Checked
 
 
 _SAMPLES_BITS = 20

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore.aggregation.exact_sum import SumState
-from fedcore.tensors.dtypes import BLOCK_VALUES, DtypeKind
-from fedcore.tensors.errors import UpdateRefusedError
-from fedcore.tensors.safetensors_header import Layout, Tensor
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind
+from fedcore.aggregation.tensors.errors import UpdateRefusedError
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from fedcore.aggregation.exact_mean import ExactMean
     from fedcore.aggregation.exact_sum import Integers
-    from fedcore.tensors.dtypes import Dtype
-    from fedcore.tensors.model_file import StoredFile, Write
+    from fedcore.aggregation.tensors.dtypes import Dtype
+    from fedcore.aggregation.tensors.model_file import StoredFile, Write
 
 
 _UPDATES = "updates"

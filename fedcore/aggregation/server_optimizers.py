@@ -20,11 +20,11 @@ import numpy as np
 
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.fedavg import WeightedMean
-from fedcore.tensors.dtypes import DTYPES, dtype_of
-from fedcore.tensors.errors import InvalidResultError
-from fedcore.tensors.model_file import VersionWriter
-from fedcore.tensors.safetensors_header import Layout, Tensor
-from fedcore.tensors.update import is_trained
+from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.model_file import VersionWriter
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
+from fedcore.aggregation.tensors.update import is_trained
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.exact_mean import Mean, MeanPiece
-    from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
-    from fedcore.tensors.validation import Checked
+    from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, Write
+    from fedcore.aggregation.tensors.validation import Checked
 
 
 Step: TypeAlias = "Callable[[NDArray[Any], NDArray[Any], Mapping[str, float]], NDArray[Any]]"

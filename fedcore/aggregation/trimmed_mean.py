@@ -21,9 +21,9 @@ import numpy as np
 
 from fedcore.aggregation.exact_mean import MeanPiece
 from fedcore.aggregation.fedavg import WeightedMean
+from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
+from fedcore.aggregation.tensors.errors import NoUpdatesError
 from fedcore.protocol.capabilities import Capability, Option
-from fedcore.tensors.dtypes import DtypeKind, dtype_of
-from fedcore.tensors.errors import NoUpdatesError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.exact_mean import Workspace
-    from fedcore.tensors.dtypes import Raw
-    from fedcore.tensors.model_file import BaseVersion, UpdateFile
+    from fedcore.aggregation.tensors.dtypes import Raw
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
 
 _TRIM, _GROUP = "trim", "group"
 _DEFAULTS = {_TRIM: "0.2", _GROUP: "2"}

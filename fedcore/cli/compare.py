@@ -6,10 +6,10 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore.local.runs import find_run
-from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw
-from fedcore.views.terminal import align
+from fedcore.reporting.views.terminal import align
+from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,7 +23,7 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
     if html is not None and not can_draw():
         print(f"error: --html needs matplotlib and jinja2; {INSTALL_HINT}", file=sys.stderr)
         return 1
-    from fedcore.report.compare import as_json, compare_tables, read_runs
+    from fedcore.reporting.compare import as_json, compare_tables, read_runs
 
     try:
         runs = read_runs([find_run(text, download=True) for text in texts])
@@ -35,9 +35,9 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
     else:
         print("\n\n".join(align([table.head, *table.rows]) for table in compare_tables(runs)))
     if html is not None:
-        from fedcore.report.compare import compare_page, titles
-        from fedcore.report.html_page import render
-        from fedcore.report.plots import draw_compared
+        from fedcore.reporting.compare import compare_page, titles
+        from fedcore.reporting.html_page import render
+        from fedcore.reporting.plots import draw_compared
 
         try:
             write_atomically(

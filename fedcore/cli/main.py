@@ -25,7 +25,7 @@ _INTERRUPTED = 130
 _PRELOAD = (
     "fedcore.cli.main",
     "fedcore.cli.process_command",
-    "fedcore.views.live_page",
+    "fedcore.coordinator.live_page",
     "fedcore.coordinator.config",
     "fedcore.coordinator.main",
     "fedcore.client.options",
@@ -206,15 +206,15 @@ def run(
         raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
     if log_format not in {"text", "json"}:
         raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
-    from fedcore.process.launcher import Launcher, importing, limit_threads
+    from fedcore._util.process.launcher import Launcher, importing, limit_threads
 
     limit_threads(os.environ)
     launcher = Launcher(_PRELOAD if fork else ())  # first, so that the fork server's imports run beside ours
     with importing():
         from fedcore.cli.run import RunOptions
         from fedcore.cli.run import run as run_now
-        from fedcore.flower.detection import PYPROJECT, is_flower_app
-        from fedcore.report.trackers import split_names
+        from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+        from fedcore.reporting.trackers import split_names
         from fedcore.supervision.fault_injection import parse_kill, parse_slow
 
     kills, slows = _parsed("--kill", parse_kill, kill), _parsed("--slow", parse_slow, slow)
@@ -275,14 +275,14 @@ def sweep(
 
     Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the command to resume).
     """
-    from fedcore.process.launcher import Launcher, importing, limit_threads
+    from fedcore._util.process.launcher import Launcher, importing, limit_threads
 
     limit_threads(os.environ)
     launcher = Launcher(_PRELOAD if fork else ())
     with importing():
         from fedcore.cli.sweep import SweepOptions
         from fedcore.cli.sweep import sweep as sweep_now
-        from fedcore.sweep.grid import parse_axis
+        from fedcore.local.sweep.grid import parse_axis
 
     axes, overrides = _parsed("--grid", parse_axis, grid), tuple(_parsed("--set", _assignment, assignments))
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
@@ -295,7 +295,7 @@ _Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory or s3
 @contextmanager
 def _finding_run() -> Iterator[None]:
     """End the command with a message if there is no such run."""
-    from fedcore.report.write_report import NoRunError
+    from fedcore.reporting.write_report import NoRunError
 
     try:
         yield
@@ -526,7 +526,7 @@ def token(
 
     Pass the token to fedcore worker --token-file. The key file is created if it does not exist. Never give the key itself to workers.
     """
-    from fedcore.auth.tokens import create_key, make_token, read_key
+    from fedcore.protocol.auth.tokens import create_key, make_token, read_key
 
     try:
         if create_key(key):

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 from rich.table import Table
 
+from fedcore._util.text import printable
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, read_ledger
-from fedcore.text import printable
 
 if TYPE_CHECKING:
     from pathlib import Path

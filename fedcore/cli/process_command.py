@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 
+from fedcore._util.process.launcher import importing, limit_threads
+from fedcore._util.process.options import InvalidOptionsError, ProcessOptions
 from fedcore.cli.help import placeholder
 from fedcore.cli.hints import HintingCommand
-from fedcore.process.launcher import importing, limit_threads
-from fedcore.process.options import InvalidOptionsError, ProcessOptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,8 +45,8 @@ def coordinator_app() -> typer.Typer:
     def start(options: CoordinatorOptions) -> int:
         limit_threads(os.environ)  # aggregation uses its own threads
         with importing():
+            from fedcore.coordinator.live_page import LivePage
             from fedcore.coordinator.main import run
-            from fedcore.views.live_page import LivePage
 
         return run(options, LivePage)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 
 from fedcore.local.runs import current_summary, find_run
-from fedcore.report.run_directory import RunDirectoryLockedError, find_process
-from fedcore.report.write_report import (
+from fedcore.reporting.run_directory import RunDirectoryLockedError, find_process
+from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.write_report import (
     INSTALL_HINT,
     NoRunError,
     can_draw,
@@ -14,7 +15,6 @@ from fedcore.report.write_report import (
     rebuild,
     write_report,
 )
-from fedcore.views.final_message import closing
 
 _USAGE = 2
 

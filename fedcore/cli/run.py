@@ -19,23 +19,23 @@ from fedcore.local.job_files import find_job_file, read_project
 from fedcore.local.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore.local.resume import resume_command, save_command
 from fedcore.local.runner import Plan, run_job
-from fedcore.report.run_directory import RunDirectoryError, open_run_directory
-from fedcore.report.trackers import TrackerError, find_trackers
+from fedcore.reporting.run_directory import RunDirectoryError, open_run_directory
+from fedcore.reporting.trackers import TrackerError, find_trackers
+from fedcore.reporting.views.final_message import closing, short
+from fedcore.reporting.views.live_state import describe_clients
+from fedcore.reporting.views.plain_view import SilentView
+from fedcore.reporting.views.selection import make_view
 from fedcore.simulation.job import simulate
 from fedcore.simulation.rejections import describe_rejections, describe_unbatched
 from fedcore.spec.loading import InvalidJobError
 from fedcore.supervision.fault_injection import problems
 from fedcore.supervision.signals import interruptible
-from fedcore.views.final_message import closing, short
-from fedcore.views.live_state import describe_clients
-from fedcore.views.plain_view import SilentView
-from fedcore.views.selection import make_view
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from fedcore._util.process.launcher import Launcher
     from fedcore.local.runner import View
-    from fedcore.process.launcher import Launcher
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
 
@@ -93,7 +93,7 @@ def run(options: RunOptions, launcher: Launcher) -> int:
 
 def _report(run_dir: Path, summary: Mapping[str, Any]) -> Path | None:
     """Write the report, while the run directory is still locked. A failure does not change the run's exit code."""
-    from fedcore.report.write_report import INSTALL_HINT, can_draw, write_report
+    from fedcore.reporting.write_report import INSTALL_HINT, can_draw, write_report
 
     again = f"`fedcore report {short(run_dir)}`"
     if not can_draw():

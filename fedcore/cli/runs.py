@@ -10,6 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Literal
 from urllib.request import ProxyHandler, build_opener
 
+from fedcore._util.text import first_names
 from fedcore.local.download import S3, download
 from fedcore.local.resume import resume_command
 from fedcore.local.runs import find_run, follow, job_size, while_running
@@ -17,15 +18,14 @@ from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
-from fedcore.report.run_directory import find_process, read_events
-from fedcore.report.summary import describe_caveats
-from fedcore.report.write_report import read_summary
+from fedcore.reporting.run_directory import find_process, read_events
+from fedcore.reporting.summary import describe_caveats
+from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
+from fedcore.reporting.views.final_message import closing, describe_best, describe_metrics, explain_end, short
+from fedcore.reporting.views.live_state import LiveState
+from fedcore.reporting.views.terminal import align, wrapped
+from fedcore.reporting.write_report import read_summary
 from fedcore.spec.loading import load_job
-from fedcore.text import first_names
-from fedcore.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
-from fedcore.views.final_message import closing, describe_best, describe_metrics, explain_end, short
-from fedcore.views.live_state import LiveState
-from fedcore.views.terminal import align, wrapped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -128,10 +128,10 @@ def join(
 
     Nothing is sent, and the job still needs approval. The private key, NAME.key, never leaves the site.
     """
-    from fedcore.auth.keys import show_fingerprint
+    from fedcore._util.text import printable
+    from fedcore.protocol.auth.keys import show_fingerprint
     from fedcore.sites.invitation import Invitation
     from fedcore.sites.joining import join_job
-    from fedcore.text import printable
 
     with _reporting():
         given = Invitation.read(invitation)
@@ -152,7 +152,7 @@ def admit(
     replace: _Replace = False,
 ) -> None:
     """Add the keys from the sites' replies to the job."""
-    from fedcore.auth.keys import show_fingerprint
+    from fedcore.protocol.auth.keys import show_fingerprint
     from fedcore.sites.hub_directory import HubDirectory
 
     hub = HubDirectory(hub_dir)
@@ -202,7 +202,7 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
     """
     from pydantic import ValidationError
 
-    from fedcore.auth.keys import create_site_key, public_text, read_site_key
+    from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
     from fedcore.spec import Site
 
     file = Path(f"{name}.key")
@@ -227,8 +227,8 @@ def coordinator(
 
     Each site adds this key to its policy. The key file is created if it does not exist.
     """
-    from fedcore.auth.keys import coordinator_key, public_text
-    from fedcore.auth.tokens import create_key, read_key
+    from fedcore.protocol.auth.keys import coordinator_key, public_text
+    from fedcore.protocol.auth.tokens import create_key, read_key
 
     with _reporting():
         create_key(key)
@@ -336,7 +336,7 @@ def _read_answer(question: str) -> str | None:
 
 
 def _record_approval(state_dir: Path, job: Mapping[str, Any]) -> None:
-    from fedcore.report.run_directory import write_json
+    from fedcore.reporting.run_directory import write_json
     from fedcore.sites.runner import APPROVALS, Approval, read_approvals
 
     approval = Approval(job["offer"]["specSha256"], job["codeSha256"], time.time(), job.get("files"))
@@ -393,8 +393,8 @@ def _settings(
     """Check the options of ``fedcore site run``; raise ValueError if they cannot be used."""
     from pydantic import ValidationError
 
-    from fedcore.auth.keys import read_site_key
     from fedcore.client.options import check_encrypted
+    from fedcore.protocol.auth.keys import read_site_key
     from fedcore.sites.policy import HubAddress, read_policy
     from fedcore.sites.runner import SiteSettings
 
@@ -427,7 +427,7 @@ def _settings(
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
     from fedcore.sites.runner import find_write_problem
-    from fedcore.tasks.statistics.releases import ReleaseLog
+    from fedcore.tables.statistics.releases import ReleaseLog
 
     with _reporting():
         known = _read_jobs(state_dir)
@@ -482,8 +482,8 @@ def report(state_dir: _StateDir = _STATE) -> None:
 
     Exit codes: 0 shown, 2 there is no comparison.
     """
-    from fedcore.baselines.site_report import COMPARISON, SiteComparison
-    from fedcore.views.terminal import align
+    from fedcore.reporting.views.terminal import align
+    from fedcore.simulation.baselines.site_report import COMPARISON, SiteComparison
 
     with _reporting():
         paths = sorted(state_dir.rglob(COMPARISON), key=lambda path: path.stat().st_mtime)
@@ -514,9 +514,9 @@ def release(
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
+    from fedcore._util.text import count
     from fedcore.cli.stats import describe
-    from fedcore.tasks.statistics.releases import ReleaseLog
-    from fedcore.text import count
+    from fedcore.tables.statistics.releases import ReleaseLog
 
     log = ReleaseLog(state_dir)
     with _reporting():
@@ -655,7 +655,7 @@ def _warning(offer: Mapping[str, Any]) -> str | None:
 
 def _terms(job: Mapping[str, Any], state: str, why: str = "", *, files: bool = False) -> str:
     """Return lines that describe a job's state and the terms that the site would agree to."""
-    from fedcore.text import printable
+    from fedcore._util.text import printable
 
     offer = job["offer"]
     evaluates = offer.get("evaluateOnly")

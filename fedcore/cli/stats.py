@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
+from fedcore._util.text import count, printable
 from fedcore.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
-from fedcore.report.write_report import NoRunError
-from fedcore.tasks.schema import Schema
-from fedcore.tasks.statistics.summary import summarize
-from fedcore.tasks.statistics.sums import from_sums
-from fedcore.tasks.tables import read_table
-from fedcore.text import count, printable
-from fedcore.views.terminal import align
+from fedcore.reporting.views.terminal import align
+from fedcore.reporting.write_report import NoRunError
+from fedcore.tables import read_table
+from fedcore.tables.schema import Schema
+from fedcore.tables.statistics.summary import summarize
+from fedcore.tables.statistics.sums import from_sums
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.tasks.schema import Column
-    from fedcore.tasks.statistics.summary import Summary
+    from fedcore.tables.schema import Column
+    from fedcore.tables.statistics.summary import Summary
 
 _USAGE = 2
 

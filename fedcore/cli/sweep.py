@@ -11,25 +11,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count, one_line
 from fedcore.cli.run import RunOptions, load_local_job, run_view
 from fedcore.local.job_files import find_job_file
+from fedcore.local.sweep.errors import SweepError
+from fedcore.local.sweep.grid import describe, expand
+from fedcore.local.sweep.report import RUNS_CSV, SETTINGS_CSV, write_page, write_tables
+from fedcore.local.sweep.results import SweepResults, read_trial
+from fedcore.local.sweep.runner import RUNS, Sweep
 from fedcore.protocol.reasons import Phase
-from fedcore.report.write_report import INSTALL_HINT, can_draw
+from fedcore.reporting.views import terminal
+from fedcore.reporting.views.final_message import headline, short
+from fedcore.reporting.write_report import INSTALL_HINT, can_draw
 from fedcore.supervision.signals import interruptible
-from fedcore.sweep.errors import SweepError
-from fedcore.sweep.grid import describe, expand
-from fedcore.sweep.report import RUNS_CSV, SETTINGS_CSV, write_page, write_tables
-from fedcore.sweep.results import SweepResults, read_trial
-from fedcore.sweep.runner import RUNS, Sweep
-from fedcore.text import count, one_line
-from fedcore.views import terminal
-from fedcore.views.final_message import headline, short
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.process.launcher import Launcher
-    from fedcore.sweep.grid import Axis, Setting
+    from fedcore._util.process.launcher import Launcher
+    from fedcore.local.sweep.grid import Axis, Setting
 
 _FAILED, _INVALID, _INTERRUPTED = 1, 2, 130
 

@@ -10,18 +10,18 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.local.job_files import find_job_file, read_project
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 from fedcore.tasks.project import find_script
 from fedcore.tasks.task import Context
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.process.launcher import Launcher
+    from fedcore._util.process.launcher import Launcher
     from fedcore.spec import FederatedJob
     from fedcore.spec.loading import Draft
 

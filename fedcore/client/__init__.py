@@ -4,4 +4,6 @@ This package turns an order into an update, and knows nothing about the network.
 through the same code.
 
 Read `lifecycle` first. It calls `task_runner`, which runs the user's code, and `state`, which keeps the client's state between rounds.
+
+The subpackage `transport` is the HTTP client with which workers and sites reach a coordinator.
 """

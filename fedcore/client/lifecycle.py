@@ -11,27 +11,27 @@ from typing import TYPE_CHECKING, Protocol, Self
 
 import numpy as np
 
+from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
+from fedcore.aggregation.codecs.registry import make_codec
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.validation import Rejected
+from fedcore.aggregation.transforms.clipping import Clipping
+from fedcore.aggregation.transforms.registry import make_transforms
+from fedcore.aggregation.transforms.transform import Transform
 from fedcore.client.state import StateStore
 from fedcore.client.task_runner import TaskRunner
-from fedcore.codecs.codec import PLAIN, SealedUpdate
-from fedcore.codecs.registry import make_codec
 from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
-from fedcore.tensors.update import ModelBytes, Update
-from fedcore.tensors.validation import Rejected
-from fedcore.transforms.clipping import Clipping
-from fedcore.transforms.registry import make_transforms
-from fedcore.transforms.transform import Transform
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+    from fedcore.aggregation.codecs.codec import Codec
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Abilities, Activity
-    from fedcore.codecs.codec import Codec
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Task, Weights
-    from fedcore.tensors.request import RequestFile
-    from fedcore.tensors.weights_file import WeightsFile
 
 _TASK, _UPLOAD = "task/", "upload/"
 """Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of the transforms and the codec."""

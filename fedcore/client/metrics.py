@@ -6,9 +6,9 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.log import log_event
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic
-from fedcore.process.log import log_event
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
 
-from fedcore.process.options import ProcessOptions, is_loopback
+from fedcore._util.process.options import ProcessOptions, is_loopback
+from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
-from fedcore.transport.proxy import find_proxy
 
 
 def check_url(url: str) -> str:
@@ -34,7 +34,7 @@ def check_encrypted(flag: str, url: str) -> None:
 def check_public(text: str) -> str:
     """Return the text of a public key. Raise ValueError if it is invalid."""
     if text:
-        from fedcore.auth.keys import read_public
+        from fedcore.protocol.auth.keys import read_public
 
         read_public(text)
     return text

@@ -8,8 +8,8 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 
 if TYPE_CHECKING:
+    from fedcore.aggregation.codecs.codec import Codec
     from fedcore.client.lifecycle import Contribution
-    from fedcore.codecs.codec import Codec
     from fedcore.protocol.messages import TaskKind, TaskOrder, UpdateReport
 
 

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from fedcore.files.sync import sync_directory, write_atomically
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.weights_file import WeightsFile
+from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from pathlib import Path

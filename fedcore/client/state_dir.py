@@ -10,11 +10,11 @@ import secrets
 from functools import cache
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.lock import lock_file
+from fedcore._util.files.sync import read_or_create_secret
+from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.files.lock import lock_file
-from fedcore.files.sync import read_or_create_secret
-from fedcore.process.log import log_event
 from fedcore.tasks.seeds import SeedSecret
 from fedcore.tasks.task import temporary_state_dir
 

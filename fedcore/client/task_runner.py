@@ -9,15 +9,18 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_event, log_failure
+from fedcore.aggregation.tensors.errors import WeightsMismatchError
+from fedcore.aggregation.tensors.request import RequestFile, model_file, model_tensors
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.metrics import read_evaluation, read_values, to_number
 from fedcore.client.state_dir import seed_secret
-from fedcore.files.sync import write_atomically
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import LOSS, ClientMetrics
-from fedcore.process.log import log_event, log_failure
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.strategy import DECLINED
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TaskSetupError, describe_error
@@ -25,9 +28,6 @@ from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import seeded
 from fedcore.tasks.task import Context, RegressionLimits, StatisticsPolicy, Work, creating_task
-from fedcore.tensors.errors import WeightsMismatchError
-from fedcore.tensors.request import RequestFile, model_file, model_tensors
-from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

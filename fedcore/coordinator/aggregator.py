@@ -16,41 +16,41 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.fingerprint import hash_file
+from fedcore.aggregation.codecs.codec import PLAIN
+from fedcore.aggregation.codecs.partial_sums import PartialSums
+from fedcore.aggregation.codecs.quantization import StepRounder
+from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
-from fedcore.codecs.codec import PLAIN
-from fedcore.codecs.partial_sums import PartialSums
-from fedcore.codecs.quantization import StepRounder
-from fedcore.codecs.registry import make_codec
+from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.request import REQUEST, RequestFile
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.aggregation.transforms.similarity import Comparison, compare_updates
+from fedcore.aggregation.transforms.transform import apply_on_server
 from fedcore.coordinator.storage.checkpoints import wait_all
-from fedcore.files.fingerprint import hash_file
+from fedcore.privacy.secure_aggregation.encoding import SecureCodec
+from fedcore.privacy.secure_aggregation.mean import MaskedMean
 from fedcore.protocol.events import PrecisionLost
-from fedcore.secure_aggregation.encoding import SecureCodec
-from fedcore.secure_aggregation.mean import MaskedMean
-from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
-from fedcore.tensors.request import REQUEST, RequestFile
-from fedcore.tensors.update import ModelBytes, Update
-from fedcore.tensors.validation import Checked, check_file
-from fedcore.tensors.weights_file import WeightsFile
-from fedcore.transforms.similarity import Comparison, compare_updates
-from fedcore.transforms.transform import apply_on_server
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
     from fedcore.aggregation.algorithms import RoundAggregation
+    from fedcore.aggregation.codecs.codec import Codec
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.codecs.codec import Codec
+    from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.tensors.validation import ReadAt
+    from fedcore.aggregation.transforms.transform import Transform
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
+    from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
     from fedcore.protocol.messages import Compression
-    from fedcore.secure_aggregation.secure_sum import SecureSum
     from fedcore.spec import Spec
-    from fedcore.tensors.model_file import Write
-    from fedcore.tensors.validation import ReadAt
-    from fedcore.transforms.transform import Transform
 
 
 _MAX_LANES = 4

@@ -15,15 +15,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from fedcore.auth.keys import SITE, Challenger
-from fedcore.auth.tokens import read_token
-from fedcore.codecs.codec import PLAIN
+from fedcore._util.process.log import log_event, log_repeated
+from fedcore._util.text import one_line
+from fedcore.aggregation.codecs.codec import PLAIN
+from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.attachments import Attachments
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.engine import messages as msg
-from fedcore.process.log import log_event, log_repeated
+from fedcore.protocol.auth.keys import SITE, Challenger
+from fedcore.protocol.auth.tokens import read_token
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
@@ -48,16 +50,14 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.reasons import Rejection, Result
 from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer, SiteReport, sign_offers
-from fedcore.tensors.validation import Rejected
-from fedcore.text import one_line
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.auth.tokens import Identity
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
+    from fedcore.protocol.auth.tokens import Identity
 
 
 _MAX_EXTRA_BYTES = 2**20
@@ -80,7 +80,7 @@ class Api:
     runtime : Runtime
         Runs the engine.
     token_key : str
-        The key with which the workers' tokens were created (`fedcore.auth.tokens`); if it is empty, any worker may join.
+        The key with which the workers' tokens were created (`fedcore.protocol.auth.tokens`); if it is empty, any worker may join.
     job : str
         Name of the job, for sites.
     """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.baselines.rounds import BaselineComparison
 from fedcore.engine.engine import Engine
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.late_updates import LateUpdates
@@ -17,7 +16,8 @@ from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
 from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivateRounds
-from fedcore.secure_aggregation.rounds import SecureRounds
+from fedcore.privacy.secure_aggregation.rounds import SecureRounds
+from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from fedcore.engine.driver import Driver
     from fedcore.engine.feature import Feature
     from fedcore.privacy.client_level.curator import Curator
+    from fedcore.privacy.secure_aggregation.rounds import HeldSum
     from fedcore.protocol.events import VersionEvaluated
-    from fedcore.secure_aggregation.rounds import HeldSum
     from fedcore.spec import Spec
 
 

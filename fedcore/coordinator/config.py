@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
-from fedcore.process.options import ProcessOptions, is_loopback
-from fedcore.report.trackers import split_names
+from fedcore._util.process.options import ProcessOptions, is_loopback
+from fedcore.reporting.trackers import split_names
 
 
 def _split_names(given: str | Sequence[str]) -> tuple[str, ...]:

@@ -15,7 +15,11 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedcore.auth.tokens import make_viewer_token, new_key
+from fedcore._util.files.fingerprint import fingerprint, hash_file
+from fedcore._util.files.sync import read_or_create_secret, write_atomically
+from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.options import is_loopback
+from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.assembly import build_engine
@@ -25,6 +29,7 @@ from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.metrics.pushgateway import await_last_scrape, push
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.server.application import HttpPage
@@ -39,15 +44,11 @@ from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.delivery import Delivery
 from fedcore.engine.state import EndRequest
-from fedcore.files.fingerprint import fingerprint, hash_file
-from fedcore.files.sync import read_or_create_secret, write_atomically
-from fedcore.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
-from fedcore.process.log import log_event, log_failure
-from fedcore.process.options import is_loopback
+from fedcore.protocol.auth.tokens import make_viewer_token, new_key
 from fedcore.protocol.events import CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
-from fedcore.report.run_directory import (
+from fedcore.reporting.run_directory import (
     RunCompleteError,
     RunDirectoryLockedError,
     RunMismatchError,
@@ -60,10 +61,9 @@ from fedcore.report.run_directory import (
     read_end,
     reopen_run,
 )
-from fedcore.report.run_state import RunState
-from fedcore.report.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
+from fedcore.reporting.run_state import RunState
+from fedcore.reporting.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
 from fedcore.spec.loading import InvalidJobError, dump_job
-from fedcore.tensors.kernels import kernels
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -14,28 +14,29 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.log import log_failure
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.transforms.registry import make_transforms
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
+from fedcore.coordinator.object_storage.errors import BucketError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.engine import messages as msg
-from fedcore.object_storage.errors import BucketError
 from fedcore.privacy.errors import AccountingError
-from fedcore.process.log import log_failure
+from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.protocol.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateCompared, UpdateReceived
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
-from fedcore.secure_aggregation.errors import UnmaskingError
-from fedcore.tensors.errors import InvalidResultError
-from fedcore.transforms.registry import make_transforms
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
     from datetime import datetime
 
     from fedcore.aggregation.exact_mean import Mean
+    from fedcore.aggregation.transforms.transform import Transform
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
     from fedcore.coordinator.result import ResultWriter
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.driver import Driver
-    from fedcore.transforms.transform import Transform
 
 _MAX_MESSAGE_CHARS = 2000
 

@@ -8,22 +8,22 @@ from dataclasses import replace
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
-from fedcore.auth.tokens import read_key
+from fedcore.aggregation.tensors.model_file import StoredFile, has_half_precision, write_widened
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file, read_exactly
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.privacy.client_level.curator import Curator
 from fedcore.privacy.errors import AccountingError
-from fedcore.report.trackers import TrackerError, Trackers, find_trackers
-from fedcore.tensors.model_file import StoredFile, has_half_precision, write_widened
-from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file, read_exactly
+from fedcore.protocol.auth.tokens import read_key
+from fedcore.reporting.trackers import TrackerError, Trackers, find_trackers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.server.tls import ServerCertificate
     from fedcore.spec import FederatedJob
-    from fedcore.tensors.safetensors_header import Layout
 
 
 def read_certificate(certificate: Path | None, key: Path | None) -> ServerCertificate | None:

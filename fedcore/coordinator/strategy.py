@@ -14,26 +14,26 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter
 
+from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.process.frames import receive_frame, send_frame
+from fedcore._util.text import first_names
+from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.model_file import memory_reader
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, check_file, read_exactly
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StrategyFailedError
-from fedcore.files.sync import sync_directory, write_atomically
-from fedcore.process.frames import receive_frame, send_frame
+from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
-from fedcore.secure_aggregation.encoding import UploadFormat, exact_digits
-from fedcore.tensors.dtypes import DtypeKind, dtype_of
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.model_file import memory_reader
-from fedcore.tensors.request import RequestFile
-from fedcore.tensors.validation import PIECE_BYTES, Checked, check_file, read_exactly
-from fedcore.tensors.weights_file import WeightsFile
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
+    from fedcore.aggregation.tensors.model_file import StoredFile, UpdateFile, Write
     from fedcore.coordinator.storage.checkpoints import StoredVersion
-    from fedcore.tensors.model_file import StoredFile, UpdateFile, Write
 
 _ORDER, _NOTES = TypeAdapter(StepOrder), TypeAdapter(RoundNotes)
 _GRACE_SECONDS = 10.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import first_names, one_line
 from fedcore.engine.round import Answered
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.protocol.progress import MAX_MISSING, Missing
-from fedcore.text import first_names, one_line
 
 if TYPE_CHECKING:
     from fedcore.engine.dispatcher import Dispatcher

@@ -6,14 +6,14 @@ import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from fedcore.object_storage.errors import BucketError
+from fedcore.coordinator.object_storage.errors import BucketError
 from fedcore.protocol.run_files import STATE
-from fedcore.report.run_directory import RunDirectoryError, RunMismatchError, check_same_run, open_run_directory
+from fedcore.reporting.run_directory import RunDirectoryError, RunMismatchError, check_same_run, open_run_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from fedcore.report.run_directory import RunDirectory
+    from fedcore.reporting.run_directory import RunDirectory
     from fedcore.spec import FederatedJob
 
 
@@ -27,10 +27,10 @@ def open_working_copy(job: FederatedJob, url: str, requested: Path | None, base:
     """
     with ExitStack() as stack:
         try:
-            from fedcore.object_storage.bucket import Bucket
-            from fedcore.object_storage.download import INTERACTIVE_RETRY_SECONDS
-            from fedcore.object_storage.manifest import Manifest
-            from fedcore.object_storage.working_copy import WorkingCopy, describe_mismatch
+            from fedcore.coordinator.object_storage.bucket import Bucket
+            from fedcore.coordinator.object_storage.download import INTERACTIVE_RETRY_SECONDS
+            from fedcore.coordinator.object_storage.manifest import Manifest
+            from fedcore.coordinator.object_storage.working_copy import WorkingCopy, describe_mismatch
 
             bucket = Bucket(url, INTERACTIVE_RETRY_SECONDS)
             has_run = bool(Manifest.read(bucket)[0].run_id)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from fedcore.auth.tokens import make_token, new_key, read_key
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore.local.ports import LOOPBACK
+from fedcore.protocol.auth.tokens import make_token, new_key, read_key
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -48,7 +48,7 @@ class RunCredentials:
 
     def make_certificate(self, job: str, now: datetime) -> None:
         """Create an authority and a certificate for this machine, both valid for ten years."""
-        from fedcore.auth.certificates import authority, issue  # slow import, and not always needed
+        from fedcore.protocol.auth.certificates import authority, issue  # slow import, and not always needed
 
         signer = authority(f"fedcore run of {job}", now=now, valid=_VALID)
         own = issue(signer, "coordinator", dns_names=["localhost"], ip_addresses=[LOOPBACK, "::1"], now=now, valid=_VALID)

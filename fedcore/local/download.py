@@ -7,10 +7,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from fedcore.object_storage.errors import BucketError
+from fedcore.coordinator.object_storage.errors import BucketError
 from fedcore.protocol.run_files import SUMMARY, VERSIONS
-from fedcore.report.run_directory import read_run_id
-from fedcore.report.write_report import NoRunError
+from fedcore.reporting.run_directory import read_run_id
+from fedcore.reporting.write_report import NoRunError
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -27,7 +27,7 @@ def download(url: str, folder: Path, *, models: bool) -> datetime | None:
         There is no run, or it cannot be read.
     """
     try:
-        from fedcore.object_storage.download import download_run  # needs an extra
+        from fedcore.coordinator.object_storage.download import download_run  # needs an extra
 
         return download_run(url, folder, models=models).written_at
     except BucketError as error:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.files.sync import sync_file
+from fedcore._util.files.sync import sync_file
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.run_directory import read_event
+from fedcore.reporting.run_directory import read_event
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.flower.detection import PYPROJECT, is_flower_app
+from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.spec.loading import read_job
 
 if TYPE_CHECKING:
@@ -25,6 +25,6 @@ def read_project(path: Path, overrides: Sequence[tuple[str, str]] = (), *, simul
     """Read a job file like `fedcore.spec.loading.read_job`, or derive the job of a Flower app, which may be going to be ``simulated``."""
     if not is_flower_app(path):
         return read_job(path, overrides)
-    from fedcore.flower.job import read_flower_app
+    from fedcore.integrations.flower.job import read_flower_app
 
     return read_flower_app(path, overrides, simulated=simulated)

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.run_files import COMMAND_LINE
-from fedcore.report.run_directory import write_json
-from fedcore.views.final_message import short
+from fedcore.reporting.run_directory import write_json
+from fedcore.reporting.views.final_message import short
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

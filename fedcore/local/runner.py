@@ -33,8 +33,15 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, JOB_INPUT, STATE, SUMMARY, worker_name
-from fedcore.report.run_directory import publish_best_version, publish_newest_version, read_events, rebuild_tables, reopen_run, write_json
-from fedcore.report.summary import summarize
+from fedcore.reporting.run_directory import (
+    publish_best_version,
+    publish_newest_version,
+    read_events,
+    rebuild_tables,
+    reopen_run,
+    write_json,
+)
+from fedcore.reporting.summary import summarize
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
@@ -44,9 +51,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
-    from fedcore.process.launcher import Launcher
-    from fedcore.report.run_directory import RunDirectory
-    from fedcore.report.summary import End
+    from fedcore._util.process.launcher import Launcher
+    from fedcore.reporting.run_directory import RunDirectory
+    from fedcore.reporting.summary import End
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
     from fedcore.supervision.supervisor import Action

@@ -16,12 +16,12 @@ from fedcore.local.resume import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import JOB
-from fedcore.report.run_directory import find_process
-from fedcore.report.write_report import NoRunError, check_run_dir, newest_run, read_summary
+from fedcore.reporting.run_directory import find_process
+from fedcore.reporting.views.final_message import short
+from fedcore.reporting.views.live_state import describe_clients
+from fedcore.reporting.views.selection import make_view
+from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
 from fedcore.spec.loading import load_job
-from fedcore.views.final_message import short
-from fedcore.views.live_state import describe_clients
-from fedcore.views.selection import make_view
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

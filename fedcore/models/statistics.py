@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.strategy import Replies, Request, Strategy, StrategyContext
-from fedcore.tasks.statistics.question import read_question
-from fedcore.tasks.statistics.sums import zero_sums
+from fedcore.tables.statistics.question import read_question
+from fedcore.tables.statistics.sums import zero_sums
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
@@ -35,7 +35,7 @@ class PooledStatistics(Strategy):
         self._question = read_question(context.task_parameters)
 
     def start(self, weights: Weights) -> Weights:  # noqa: ARG002 - the signature of the method
-        """Return zeros with the shapes and dtypes of `fedcore.tasks.statistics.sums.to_sums`."""
+        """Return zeros with the shapes and dtypes of `fedcore.tables.statistics.sums.to_sums`."""
         return zero_sums(self._question)
 
     def request(self, state: Weights, round: int) -> Request:  # noqa: A002, ARG002 - as above

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.log import log_event
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.metrics import ROC_AUC, noisy_metrics
 from fedcore.privacy.noise import add_noise
-from fedcore.process.log import log_event
 from fedcore.tasks.private_steps import PrivateSteps
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from fedcore.files.checksums import dump_checked, load_checked
-from fedcore.files.lock import lock_file
-from fedcore.files.sync import sync_directory, sync_file
+from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore._util.files.lock import lock_file
+from fedcore._util.files.sync import sync_directory, sync_file
 from fedcore.privacy.accounting import GaussianSteps
 from fedcore.privacy.errors import AccountingError
 

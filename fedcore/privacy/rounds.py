@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import first_names
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.messages import BUDGET_SPENT
 from fedcore.protocol.reasons import EndReason
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_128_digest
 
+from fedcore._util.process.log import log_failure
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.task_runner import TaskRunner
 from fedcore.privacy.budget import BudgetOptions, open_budget, public_count
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.metrics import ROC_AUC, as_evaluation
-from fedcore.process.log import log_failure
 from fedcore.protocol.messages import BUDGET_SPENT, UpdateReport
 from fedcore.tasks.errors import NotPrivateError
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.messages import TaskOrder, Welcome
     from fedcore.tasks.task import Weights
-    from fedcore.tensors.request import RequestFile
-    from fedcore.tensors.weights_file import WeightsFile
 
 
 def runner_class(welcome: Welcome) -> type[TaskRunner]:

@@ -2,4 +2,6 @@
 
 Read `messages` first, together with docs/protocol.md. `events` defines the lines of a run's events.jsonl. This package imports no other
 FedCore package.
+
+The subpackage `auth` has tokens, keys and certificates, and `run_files` names the files of a run directory.
 """

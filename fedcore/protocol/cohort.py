@@ -26,7 +26,7 @@ NO_CHANGE = -1100
 MAX_EXPONENT = 1056
 """The exponent of the largest float64 times the largest weight."""
 Exponent = Annotated[int, Field(ge=NO_CHANGE, le=MAX_EXPONENT)]
-"""Base-2 logarithm of a bound on the weighted deltas of a tensor (`fedcore.secure_aggregation.encoding`)."""
+"""Base-2 logarithm of a bound on the weighted deltas of a tensor (`fedcore.privacy.secure_aggregation.encoding`)."""
 
 
 def pack_exponents(exponents: Sequence[int]) -> bytes:
@@ -88,7 +88,7 @@ class KeyOffer(_Agreed):
     code: str = Field("", pattern="^([0-9a-f]{64})?$")
     """Checksum of the code of its task, if it has one. It is not signed, because members may use different languages."""
     signer: str
-    """Public key of its organization, as in `fedcore.auth.keys`."""
+    """Public key of its organization, as in `fedcore.protocol.auth.keys`."""
     signature: str = ""
     """The organization's signature of `text`."""
 

@@ -183,11 +183,11 @@ class Hello(Message):
 
 
 Compression: TypeAlias = Literal["bfloat16", "int8"]
-"""Compression of an update; see `fedcore.codecs.quantization`. ``bfloat16`` uses two bytes per value and ``int8`` one."""
+"""Compression of an update; see `fedcore.aggregation.codecs.quantization`. ``bfloat16`` uses two bytes per value and ``int8`` one."""
 
 
 class FixedPointEncoding(Message):
-    """How updates become integers for secure aggregation (`fedcore.secure_aggregation.encoding`)."""
+    """How updates become integers for secure aggregation (`fedcore.privacy.secure_aggregation.encoding`)."""
 
     width: Literal[32, 40, 64] = 40
     """Bits per value of a scaled tensor."""
@@ -283,7 +283,7 @@ class Welcome(Message):
     compression: str | None = None
     """Set if updates may be smaller than complete weights (docs/protocol.md)."""
     transforms: Annotated[dict[str, Any], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
-    """The job's settings for transforms, by the path of their field (`fedcore.transforms`)."""
+    """The job's settings for transforms, by the path of their field (`fedcore.aggregation.transforms`)."""
     steps: bool | None = None
     """True if the worker should keep each global model to download deltas; see `Base.step`."""
     encoding: FixedPointEncoding | None = None
@@ -301,7 +301,7 @@ class Welcome(Message):
     baselines: bool | None = None
     """True if the last order asks the worker to train alone; see `TaskOrder.baseline`."""
     methods: list[str] | None = Field(None, min_length=1, max_length=16)
-    """Set if the job has a strategy: the task's methods that its requests may name (`fedcore.tensors.request`)."""
+    """Set if the job has a strategy: the task's methods that its requests may name (`fedcore.aggregation.tensors.request`)."""
     planned_epochs: float | None = Field(None, gt=0)
     """Set if the task is a script: the rounds times the maximum number of epochs per round, for learning rate schedules."""
 
@@ -377,7 +377,7 @@ class SumOrder(Message):
     signatures: dict[int, str] = Field(default_factory=dict)
     """For ``open``: signatures of this list, by index."""
     holders: dict[str, tuple[int, ...]] = Field(default_factory=dict)
-    """For ``share``: the members that add up each metric (`fedcore.secure_aggregation.metrics`)."""
+    """For ``share``: the members that add up each metric (`fedcore.privacy.secure_aggregation.metrics`)."""
 
 
 class SumAnswer(Message):

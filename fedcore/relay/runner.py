@@ -16,6 +16,12 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_event, log_failure
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.request import ADDITIVE, RequestFile, model_file
+from fedcore.aggregation.tensors.validation import Rejected, check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
@@ -32,8 +38,6 @@ from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.coordinator.storage.spool import Spool, Upload
 from fedcore.engine import messages as msg
 from fedcore.engine.state import GlobalModel, Stage
-from fedcore.files.sync import write_atomically
-from fedcore.process.log import log_event, log_failure
 from fedcore.protocol.messages import MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SPOOL, VERSIONS
@@ -41,10 +45,6 @@ from fedcore.protocol.strategy import DECLINED
 from fedcore.relay.counted import CountedUpdates
 from fedcore.relay.engine import RelayEngine
 from fedcore.spec import Spec
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.request import ADDITIVE, RequestFile, model_file
-from fedcore.tensors.validation import Rejected, check_file
-from fedcore.tensors.weights_file import WeightsFile
 from fedcore.worker import main as worker
 from fedcore.worker.errors import ModelGoneError
 

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from fedcore._util.text import first_names
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import InstallError, ProjectError
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

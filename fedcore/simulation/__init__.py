@@ -2,4 +2,6 @@
 
 Read `runner` first: it trains the clients of one process, and uploads the exact sum of their updates. `assignment` distributes the clients
 over the processes, and `rounds` is the coordinator's side.
+
+The subpackage `batched` trains many clients at once, and `baselines` trains each site alone and on pooled data, for comparison.
 """

@@ -1,7 +1,7 @@
 """Train simulated clients in batches (``simulation.batched``).
 
-`fedcore.tasks.batched` computes the training of a whole batch in advance. Each client then goes through its usual lifecycle, in which its
-task returns the precomputed result instead of training.
+`fedcore.simulation.batched` computes the training of a whole batch in advance. Each client then goes through its usual lifecycle, in which
+its task returns the precomputed result instead of training.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import sys
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.log import log_event, log_failure
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.process.log import log_event, log_failure
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_UNBATCHED
 from fedcore.protocol.seeds import task_seed
 from fedcore.tasks.task import Work
@@ -20,12 +20,12 @@ from fedcore.tasks.task import Work
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Activity
     from fedcore.client.lifecycle import Client
     from fedcore.protocol.messages import TaskOrder, UpdateReport
-    from fedcore.tasks.batched.trainer import BatchTrainer
-    from fedcore.tensors.request import RequestFile
-    from fedcore.tensors.weights_file import WeightsFile
+    from fedcore.simulation.batched.trainer import BatchTrainer
 
 
 class Batching:
@@ -39,14 +39,14 @@ class Batching:
 
     def check(self, client: Client) -> None:
         """Raise `WorkerExitError` unless a new client's task is a `TorchTask`."""
-        module = sys.modules.get("fedcore.tasks.torch")  # other tasks may not have PyTorch
+        module = sys.modules.get("fedcore.tasks.torch.task")  # other tasks may not have PyTorch
         if module is None or not isinstance(client.task, module.TorchTask):
             message = f"simulation.batched needs a TorchTask, not {type(client.task).__name__}; remove simulation.batched"
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message))
         if self._trainer is None:
             if not hasattr(module.Tensor, "nbytes"):
                 raise WorkerExitError(ExitStatus(ExitReason.INVALID, "simulation.batched needs PyTorch 2.1 or later"))
-            from fedcore.tasks.batched.trainer import BatchTrainer
+            from fedcore.simulation.batched.trainer import BatchTrainer
 
             self._trainer = BatchTrainer(self._fall_back)
 

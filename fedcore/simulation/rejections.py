@@ -9,7 +9,7 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from fedcore.text import count, printable
+from fedcore._util.text import count, printable
 
 if TYPE_CHECKING:
     from pathlib import Path

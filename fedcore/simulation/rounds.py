@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
+from fedcore.aggregation.transforms.weight_cap import sample_limit
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.state import EndRequest, rounded
 from fedcore.privacy.rounds import out_of_budget
@@ -13,8 +15,6 @@ from fedcore.protocol.messages import MAX_SAMPLES, MAX_UNBATCHED, ClientSums, Ta
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
 from fedcore.spec.indexes import format_indexes
-from fedcore.text import count
-from fedcore.transforms.weight_cap import sample_limit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -16,9 +16,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import psutil
 
+from fedcore._util.process.log import log_event
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.validation import Checked, Rejected, check_file
+from fedcore.aggregation.transforms.transform import apply_on_server
+from fedcore.aggregation.transforms.weight_cap import SAMPLES_NEEDED
 from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
@@ -27,28 +34,21 @@ from fedcore.client.state import StateStore
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.task_runner import runner_class
-from fedcore.process.log import log_event
 from fedcore.protocol.messages import BUDGET_SPENT, MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
 from fedcore.protocol.strategy import DECLINED
 from fedcore.simulation.batching import Batching
 from fedcore.tasks.task import temporary_state_dir
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.model_file import BaseVersion, UpdateFile, memory_reader
-from fedcore.tensors.update import ModelBytes, Update
-from fedcore.tensors.validation import Checked, Rejected, check_file
-from fedcore.transforms.transform import apply_on_server
-from fedcore.transforms.weight_cap import SAMPLES_NEEDED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.lifecycle import Pipeline
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import ClientSums, TaskOrder, Welcome
     from fedcore.tasks.task import Context, Task
-    from fedcore.tensors.request import RequestFile
-    from fedcore.tensors.weights_file import WeightsFile
 
 
 _KEPT_BYTES = 256 * 2**20

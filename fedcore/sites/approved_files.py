@@ -15,12 +15,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.files.fingerprint import hash_file, strict_fingerprint
-from fedcore.files.lock import lock_file
-from fedcore.files.project import is_code, project_digest, walk_project
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.fingerprint import hash_file, strict_fingerprint
+from fedcore._util.files.lock import lock_file
+from fedcore._util.files.project import is_code, project_digest, walk_project
+from fedcore._util.files.sync import write_atomically
+from fedcore.aggregation.tensors.kernels import LIBRARY
 from fedcore.tasks.project import Project, distribution_paths, find_user_project
-from fedcore.tensors.kernels import LIBRARY
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping

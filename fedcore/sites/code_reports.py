@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from fedcore.files.project import DIGEST_CHARS, project_digest
+from fedcore._util.files.project import DIGEST_CHARS, project_digest
 from fedcore.sites.offers import ExpectedCode
 
 if TYPE_CHECKING:

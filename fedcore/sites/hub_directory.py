@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 from pydantic import ValidationError
 
-from fedcore.auth.certificates import CertificateError, authority, issue, only_certificates
-from fedcore.auth.keys import coordinator_key, public_text, read_public
-from fedcore.auth.tokens import create_key, read_key
-from fedcore.files.strict_model import Model
-from fedcore.files.sync import write_atomically
-from fedcore.process.options import is_loopback
+from fedcore._util.files.strict_model import Model
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.options import is_loopback
+from fedcore.protocol.auth.certificates import CertificateError, authority, issue, only_certificates
+from fedcore.protocol.auth.keys import coordinator_key, public_text, read_public
+from fedcore.protocol.auth.tokens import create_key, read_key
 from fedcore.sites.invitation import Invitation, Reply, check_address
 from fedcore.sites.same_code import read_code
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job

@@ -5,15 +5,15 @@ from __future__ import annotations
 import secrets
 from typing import TYPE_CHECKING, Any
 
-from fedcore.auth.keys import check_challenge, prove, read_site_key
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.protocol.auth.keys import check_challenge, prove, read_site_key
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.transport.http import HttpClient
+    from fedcore.client.transport.http import HttpClient
 
 
 def prove_identity(client: HttpClient, key: Path, site: str, index: int, attempt: int, public_key: str) -> str:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 
 from pydantic import AfterValidator, Field, ValidationError
 
-from fedcore.auth.certificates import only_certificates
-from fedcore.auth.keys import is_signed, public_text, show_fingerprint, sign
+from fedcore._util.files.strict_model import Model
+from fedcore._util.text import printable
 from fedcore.client.options import check_public, check_url
-from fedcore.files.strict_model import Model
+from fedcore.protocol.auth.certificates import only_certificates
+from fedcore.protocol.auth.keys import is_signed, public_text, show_fingerprint, sign
 from fedcore.spec.loading import InvalidJobError, parse_job
-from fedcore.text import printable
 from fedcore.version import build_version
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
-from fedcore.auth.keys import create_site_key, public_text, read_site_key, show_fingerprint
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
+from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key, show_fingerprint
 from fedcore.sites.approved_files import read_approved_files
 from fedcore.sites.invitation import Reply
 from fedcore.sites.offers import ExpectedCode, Offer

@@ -1,8 +1,9 @@
 """Messages between a hub and a site: the jobs offered to the site, and the site's report.
 
 A **hub** is an organizer's single endpoint. A standalone coordinator is a hub with one job; on a cluster, the gateway serves all jobs. At
-``/site/RPC2`` under this endpoint, the site calls ``fedcore.challenge``, authenticates with the response (`fedcore.auth.keys.prove` with
-index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies cannot tamper with it.
+``/site/RPC2`` under this endpoint, the site calls ``fedcore.challenge``, authenticates with the response
+(`fedcore.protocol.auth.keys.prove` with index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies
+cannot tamper with it.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, computed_field
 from pydantic.alias_generators import to_camel
 
-from fedcore.auth.keys import is_signed, read_public, show_fingerprint
+from fedcore.protocol.auth.keys import is_signed, read_public, show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from fedcore.auth.keys import Challenger
+    from fedcore.protocol.auth.keys import Challenger
     from fedcore.spec import Site, Spec
 
 MAX_REASON_CHARS = 200

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, Field, model_validator
 
+from fedcore._util.files.strict_model import Model
+from fedcore._util.files.sync import sync_file
+from fedcore._util.process.options import is_loopback
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import check_public, check_url
-from fedcore.files.strict_model import Model
-from fedcore.files.sync import sync_file
 from fedcore.metrics.statistic import reveals_scores
-from fedcore.process.options import is_loopback
 from fedcore.protocol.conflicts import EVALUATOR, RECORD_PRIVACY, RELAY, find_conflicts
 from fedcore.protocol.groups import explain_partial_sums, requires_all_members
 from fedcore.protocol.messages import (
@@ -129,7 +129,7 @@ class StatisticsRule(Model):
 
     def check(self, parameters: Mapping[str, str], methods: Iterable[str]) -> list[str]:
         """Return the policy violations in a statistics job."""
-        from fedcore.tasks.statistics.question import read_question  # slow to import, and most workers do not need it
+        from fedcore.tables.statistics.question import read_question  # slow to import, and most workers do not need it
 
         try:
             unlisted = [f"column {name} may not be described" for name in read_question(parameters) if name not in self.columns]

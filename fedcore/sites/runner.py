@@ -19,19 +19,21 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from fedcore.auth.keys import public_text, read_site_key
+from fedcore._util.files.fingerprint import fingerprint, hash_file
+from fedcore._util.files.lock import lock_file
+from fedcore._util.files.sync import NO_SPACE, write_atomically
+from fedcore._util.process.log import log_event
+from fedcore._util.process.options import ProcessOptions
 from fedcore.client.exit_status import EXIT_DISK_FULL, ExitReason, PublicCause, after_stop
+from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
+from fedcore.client.transport.http import HttpClient
 from fedcore.engine.restart_policy import RestartPolicy
-from fedcore.files.fingerprint import fingerprint, hash_file
-from fedcore.files.lock import lock_file
-from fedcore.files.sync import NO_SPACE, write_atomically
-from fedcore.process.log import log_event
-from fedcore.process.options import ProcessOptions
+from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, STATE
-from fedcore.report.run_directory import write_json
+from fedcore.reporting.run_directory import write_json
 from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_approved_files
 from fedcore.sites.identity import prove_identity
 from fedcore.sites.offers import DELIVERING, Offer, SiteReport, read_offers
@@ -39,15 +41,13 @@ from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, au
 from fedcore.sites.same_code import DIFFERS, find_difference, read_code
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
-from fedcore.transport.errors import CaFileError, HttpStatusError, TransientError
-from fedcore.transport.http import HttpClient
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from fedcore.files.fingerprint import Fingerprint
+    from fedcore._util.files.fingerprint import Fingerprint
     from fedcore.sites.offers import CohortTerms
     from fedcore.sites.policy import AuditEvent, JobRule, RelaySettings
     from fedcore.supervision.supervisor import Event

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import printable
 from fedcore.sites.approved_files import describe_changes
 from fedcore.sites.code_reports import MAX_FILES, MAX_NAME_CHARS, code_digest
 from fedcore.sites.offers import MAX_REASON_CHARS, ExpectedCode
 from fedcore.tasks.digest import hash_code
-from fedcore.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

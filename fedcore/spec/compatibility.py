@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, get_args
 from pydantic.alias_generators import to_snake
 
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
-from fedcore.codecs.registry import CODEC_OPTIONS
+from fedcore.aggregation.codecs.registry import CODEC_OPTIONS
+from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.protocol import conflicts
 from fedcore.protocol.capabilities import Capability, Option
 from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
-from fedcore.transforms.registry import TRANSFORMS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import ConfigDict, Field
 
-from fedcore.files.strict_model import Model
+from fedcore._util.files.strict_model import Model
 from fedcore.spec.models import NAME_RULE, PublicKey, rules
 from fedcore.spec.status import MESSAGE_CHARS, ObjectName, StatusModel, Word
 from fedcore.spec.times import Time  # noqa: TC001 - pydantic reads the annotations

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 import yaml
 from pydantic import TypeAdapter, ValidationError
 
+from fedcore._util.text import printable
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec import field_schema as schema
 from fedcore.spec.field_schema import FieldPath, parse_field, show_field
-from fedcore.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

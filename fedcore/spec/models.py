@@ -20,9 +20,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 from pydantic.alias_generators import to_camel
 from pydantic_core import PydanticCustomError
 
+from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
-from fedcore.codecs.registry import COMPRESSING
-from fedcore.files.strict_model import Model
+from fedcore.aggregation.codecs.registry import COMPRESSING
+from fedcore.aggregation.transforms.registry import TRANSFORMS
+from fedcore.aggregation.transforms.staleness import Staleness
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.groups import FEW_SITES, WorkerGroup, make_groups, split_groups
@@ -41,8 +43,6 @@ from fedcore.spec.compatibility import SECURE_CEL, cel_rules, options_of, refuse
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
 from fedcore.spec.quorum import required, sample_size
-from fedcore.transforms.registry import TRANSFORMS
-from fedcore.transforms.staleness import Staleness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

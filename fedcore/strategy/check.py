@@ -17,7 +17,7 @@ from fedcore.tasks.entrypoint_check import CONTEXT, OK, RESULT, run_check
 from fedcore.tasks.errors import EntrypointError, InvalidParameterError
 
 if TYPE_CHECKING:
-    from fedcore.process.launcher import Launcher
+    from fedcore._util.process.launcher import Launcher
 
 
 def check_strategy(order: StepOrder, search_dir: Path | None, launcher: Launcher | None = None) -> str | None:

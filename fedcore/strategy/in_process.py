@@ -6,16 +6,16 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.exact_mean import ExactMean
+from fedcore.aggregation.tensors.errors import WeightsMismatchError
+from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.request import RequestFile, model_tensors
+from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.step import take_step
 from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.task import Work
-from fedcore.tensors.errors import WeightsMismatchError
-from fedcore.tensors.model_file import BaseVersion, UpdateFile, memory_reader
-from fedcore.tensors.request import RequestFile, model_tensors
-from fedcore.tensors.validation import Checked, check_file
-from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

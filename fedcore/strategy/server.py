@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
 
 from pydantic import TypeAdapter
 
-from fedcore.process.frames import receive_frame, send_frame
-from fedcore.process.log import log_failure
+from fedcore._util.process.frames import receive_frame, send_frame
+from fedcore._util.process.log import log_failure
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.errors import StrategyError, StrategyMistakeError
 from fedcore.strategy.step import take_step
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import EntrypointError, InvalidParameterError, describe_error, locate_frame
-from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

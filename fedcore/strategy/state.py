@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.aggregation.tensors.dtypes import DTYPES
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.strategy.errors import StrategyMistakeError
-from fedcore.tensors.dtypes import DTYPES
-from fedcore.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights

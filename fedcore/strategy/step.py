@@ -10,17 +10,10 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
-from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES
-from fedcore.protocol.messages import MAX_METRICS
-from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
-from fedcore.strategy.errors import StrategyMistakeError
-from fedcore.strategy.library import Chain
-from fedcore.strategy.state import decode_state, encode_state
-from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
-from fedcore.tasks.seeds import SeedSecret, seeded
-from fedcore.tensors.dtypes import CODES, DTYPES
-from fedcore.tensors.errors import WeightsMismatchError
-from fedcore.tensors.request import (
+from fedcore._util.text import first_names
+from fedcore.aggregation.tensors.dtypes import CODES, DTYPES
+from fedcore.aggregation.tensors.errors import WeightsMismatchError
+from fedcore.aggregation.tensors.request import (
     ADDITIVE,
     EXTRA,
     REQUEST,
@@ -32,8 +25,15 @@ from fedcore.tensors.request import (
     model_signature,
     model_tensors,
 )
-from fedcore.tensors.weights_file import WeightsFile
-from fedcore.text import first_names
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES
+from fedcore.protocol.messages import MAX_METRICS
+from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
+from fedcore.strategy.errors import StrategyMistakeError
+from fedcore.strategy.library import Chain
+from fedcore.strategy.state import decode_state, encode_state
+from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
+from fedcore.tasks.seeds import SeedSecret, seeded
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

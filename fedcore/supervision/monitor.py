@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.process.launcher import Launcher
+    from fedcore._util.process.launcher import Launcher
     from fedcore.supervision.processes import Process
     from fedcore.supervision.supervisor import Exited
 
@@ -65,7 +65,7 @@ class ProcessMonitor:
         descriptors: Mapping[str, int] | None = None,
         job: str = "",
     ) -> None:
-        """Start ``fedcore ARGUMENTS`` with additional environment variables; see `fedcore.process.launcher.Command`."""
+        """Start ``fedcore ARGUMENTS`` with additional environment variables; see `fedcore._util.process.launcher.Command`."""
         environment = child_environment(os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)})
         descriptors = {"FEDCORE_LIFELINE_FD": self._lifeline, **(descriptors or {})}
         process = self._processes[job, name] = start_process(

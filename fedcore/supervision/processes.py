@@ -9,9 +9,9 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedcore.process.launcher import Command, Launcher, limit_threads
+from fedcore._util.process.launcher import Command, Launcher, limit_threads
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.report.summary import End
+from fedcore.reporting.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.supervisor import Exited
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.process.launcher import Child
+    from fedcore._util.process.launcher import Child
 
 _MAIN = "fedcore.cli.main"
 COMMAND = (sys.executable, "-P", "-m", _MAIN)

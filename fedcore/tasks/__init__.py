@@ -115,25 +115,25 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from fedcore.tasks.schema import Schema
-    from fedcore.tasks.tables import read_table, site_table
-    from fedcore.tasks.torch import TorchTask
-    from fedcore.tasks.torch_private_task import PrivateTorchTask
-    from fedcore.tasks.torch_state import from_state, to_state
+    from fedcore.tables import read_table, site_table
+    from fedcore.tables.schema import Schema
+    from fedcore.tasks.torch.private_task import PrivateTorchTask
+    from fedcore.tasks.torch.state import from_state, to_state
+    from fedcore.tasks.torch.task import TorchTask
 else:
     # Imported lazily: PyTorch takes seconds to import and may not be installed.
     _LATER = {
-        "Schema": "schema",
-        "read_table": "tables",
-        "site_table": "tables",
-        "TorchTask": "torch",
-        "PrivateTorchTask": "torch_private_task",
-        "from_state": "torch_state",
-        "to_state": "torch_state",
+        "Schema": "fedcore.tables.schema",
+        "read_table": "fedcore.tables",
+        "site_table": "fedcore.tables",
+        "TorchTask": "fedcore.tasks.torch.task",
+        "PrivateTorchTask": "fedcore.tasks.torch.private_task",
+        "from_state": "fedcore.tasks.torch.state",
+        "to_state": "fedcore.tasks.torch.state",
     }
 
     def __getattr__(name: str) -> Any:
         """Import a module when one of its names is used."""
         if name in _LATER:
-            return getattr(import_module(f"fedcore.tasks.{_LATER[name]}"), name)
+            return getattr(import_module(_LATER[name]), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

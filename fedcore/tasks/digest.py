@@ -2,7 +2,7 @@
 
 `hash_code` covers only what an entrypoint imports, so that editing a README or a notebook makes no difference. A site's approval covers
 the whole project instead (`fedcore.sites.approved_files`).
-`fedcore.files.project.project_digest` turns either into a single checksum.
+`fedcore._util.files.project.project_digest` turns either into a single checksum.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from fedcore.files.fingerprint import strict_fingerprint
-from fedcore.files.project import DIGEST_CHARS, walk_project
+from fedcore._util.files.fingerprint import strict_fingerprint
+from fedcore._util.files.project import DIGEST_CHARS, walk_project
 from fedcore.tasks.project import FLOWER_ENTRYPOINTS, distribution_paths, find_project, find_user_project, foreign_modules, is_script
 
 if TYPE_CHECKING:
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.tasks.project import Project
+
+_PARTS_OF_BUILT_IN_TASKS = {"fedcore/tasks/statistics": ("fedcore/tables/statistics",)}
+"""Code that belongs to a built-in task, but lies in another package."""
 
 
 def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()) -> dict[str, str]:
@@ -54,7 +57,8 @@ def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Colle
         if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
             waiting = [(project.folder, project.paths[0])]
         elif project.name == "fedcore":
-            waiting = [(project.folder, file) for file in _python_files(project.folder / module)]
+            parts = (module, *_PARTS_OF_BUILT_IN_TASKS.get(module, ()))
+            waiting = [(project.folder, file) for part in parts for file in _python_files(project.folder / part)]
         else:
             waiting = list(modules.files_of([module]))
         digests: dict[str, str] = {}

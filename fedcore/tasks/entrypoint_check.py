@@ -11,8 +11,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedcore.process.launcher import Command, Launcher, share_with_later_processes, shareable_libraries
-from fedcore.process.log import log_event
+from fedcore._util.process.launcher import Command, Launcher, share_with_later_processes, shareable_libraries
+from fedcore._util.process.log import log_event
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, InvalidParameterError
 from fedcore.tasks.task import Context

@@ -15,11 +15,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from fedcore.files.fingerprint import strict_fingerprint
-from fedcore.files.project import is_code
+from fedcore._util.files.fingerprint import strict_fingerprint
+from fedcore._util.files.project import is_code
 from fedcore.tasks.errors import EntrypointError
 
-FLOWER_ENTRYPOINTS = "fedcore.flower."
+FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
 """Prefix of the entrypoints that run the Flower app in the job's folder."""
 
 

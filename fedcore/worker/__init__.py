@@ -5,7 +5,7 @@ calls, with retries, and `heartbeat` reports progress while the task runs. `asse
 it all in a process.
 """
 
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.client.options import WorkerOptions
-from fedcore.process.options import InvalidOptionsError
 
 __all__ = ["InvalidOptionsError", "WorkerOptions"]

@@ -5,20 +5,20 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
-from fedcore.baselines.trainer import BaselineTrainer
+from fedcore.aggregation.codecs.registry import COMPRESSING
+from fedcore.aggregation.transforms.clipping import Clipping
+from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.lifecycle import Client, Pipeline, Trainer
 from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir
-from fedcore.codecs.registry import COMPRESSING
+from fedcore.privacy.secure_aggregation.client import SecureAggregationClient, demand_masks
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol import conflicts
-from fedcore.secure_aggregation.client import SecureAggregationClient, demand_masks
+from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.tasks.project import is_script
-from fedcore.transforms.clipping import Clipping
-from fedcore.transforms.registry import TRANSFORMS
 from fedcore.worker.contract import keep_contract
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from pathlib import Path
     from threading import Event
 
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Context, Task
-    from fedcore.tensors.weights_file import WeightsFile
     from fedcore.worker.heartbeat import HeartbeatThread
 
 

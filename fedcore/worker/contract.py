@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.sync import write_atomically
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
-from fedcore.files.sync import write_atomically
 from fedcore.protocol.messages import Welcome
 
 if TYPE_CHECKING:

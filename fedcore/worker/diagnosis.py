@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.sync import NO_SPACE
 from fedcore.client.exit_status import ExitReason, PublicCause
-from fedcore.files.sync import NO_SPACE
 from fedcore.privacy.errors import AccountingError
 from fedcore.tasks.errors import EntrypointError
 

@@ -23,7 +23,7 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
     """Import the callable that creates the task. Random numbers drawn during the import are the same after a restart."""
     try:
         if is_script(options.entrypoint):
-            from fedcore.scripts.task import load_script  # other workers start faster without it
+            from fedcore.integrations.scripts.task import load_script  # other workers start faster without it
 
             return load_script(options.entrypoint, options.job_dir)
         with seeded("import", secret=seed_secret(options), inputs=[options.index]):

@@ -13,10 +13,10 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from fedcore._util.process.log import log_event, log_failure
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason
-from fedcore.process.log import log_event, log_failure
 from fedcore.worker.errors import SessionLostError
 
 if TYPE_CHECKING:

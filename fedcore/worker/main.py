@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
+from fedcore._util.process.launcher import importing, limit_threads
+from fedcore._util.process.log import log_event
 from fedcore.client.exit_status import ExitReason, ExitStatus, write_termination
-from fedcore.process.launcher import importing, limit_threads
-from fedcore.process.log import log_event
-from fedcore.transport.observer import Observer
+from fedcore.client.transport.observer import Observer
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.watchdog import run_watched

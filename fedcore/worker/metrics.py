@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.registry import Collector
 
-from fedcore.process.metrics import BUILD_INFO, ROUNDS, Kind, Label, Labelled, build, counter, families, gauge, histogram
+from fedcore._util.process.metrics import BUILD_INFO, ROUNDS, Kind, Label, Labelled, build, counter, families, gauge, histogram
+from fedcore.client.transport.observer import Observer
 from fedcore.protocol.methods import METHOD_LABELS
-from fedcore.transport.observer import Observer
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric as Family
 
-    from fedcore.process.metrics import MetricDefinition
+    from fedcore._util.process.metrics import MetricDefinition
 
 
 TRAIN = histogram("fedcore_worker_train_seconds", "Duration of local training, per finished task", ROUNDS)

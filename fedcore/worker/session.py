@@ -17,10 +17,14 @@ from pydantic import ValidationError
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_random_exponential
 from tenacity.nap import sleep_using_event
 
+from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
-from fedcore.process.log import log_event
+from fedcore.client.transport.errors import HttpStatusError, TransientError, UploadBlockedError
+from fedcore.client.transport.http import Download, HttpClient
+from fedcore.client.transport.observer import Observer
+from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
@@ -46,10 +50,6 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
 from fedcore.sites.identity import prove_site, refused_site
-from fedcore.transport.errors import HttpStatusError, TransientError, UploadBlockedError
-from fedcore.transport.http import Download, HttpClient
-from fedcore.transport.observer import Observer
-from fedcore.transport.uploads import BodyLimit, OutgoingUpload
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError

@@ -13,7 +13,7 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedcore.files.sync import write_atomically
+from fedcore._util.files.sync import write_atomically
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

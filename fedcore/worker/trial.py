@@ -10,6 +10,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore.aggregation.tensors.errors import InvalidResultError, WeightsFormatError
+from fedcore.aggregation.tensors.model_file import memory_reader
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.validation import Rejected, check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
@@ -22,11 +27,6 @@ from fedcore.strategy.server import explain, load_strategy
 from fedcore.strategy.step import take_step
 from fedcore.tasks.errors import describe_error
 from fedcore.tasks.task import temporary_state_dir
-from fedcore.tensors.errors import InvalidResultError, WeightsFormatError
-from fedcore.tensors.model_file import memory_reader
-from fedcore.tensors.request import RequestFile
-from fedcore.tensors.validation import Rejected, check_file
-from fedcore.tensors.weights_file import WeightsFile
 from fedcore.worker.entrypoint import import_entrypoint
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from fedcore.codecs.quantization import apply_step, packed_size
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
+from fedcore.aggregation.codecs.quantization import apply_step, packed_size
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.protocol.messages import STEP_SUFFIX
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.worker.errors import ModelGoneError
 
 if TYPE_CHECKING:

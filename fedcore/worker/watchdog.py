@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.process.log import log_event
 from fedcore.client.exit_status import ExitReason, ExitStatus, write_termination
-from fedcore.process.log import log_event
 from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS
 from fedcore.worker.stalls import MAX_STEP_SECONDS, StallTimer
 

@@ -7,23 +7,23 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
+from fedcore._util.process.log import log_event, log_failure
+from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
-from fedcore.process.log import log_event, log_failure
+from fedcore.client.transport.errors import CaFileError
+from fedcore.client.transport.http import HttpClient
+from fedcore.client.transport.observer import Observer
 from fedcore.protocol.messages import BUDGET_SPENT, TaskKind, TaskOrder, UpdateReport
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.strategy import DECLINED
 from fedcore.sites.policy import REFUSED, PolicyGuard
 from fedcore.tasks.errors import describe_error
-from fedcore.tensors.errors import WeightsFormatError
-from fedcore.tensors.request import RequestFile
-from fedcore.tensors.weights_file import WeightsFile
-from fedcore.transport.errors import CaFileError
-from fedcore.transport.http import HttpClient
-from fedcore.transport.observer import Observer
 from fedcore.worker.assembly import assemble, check_welcome, options_in_effect, refuse_conflicts
 from fedcore.worker.diagnosis import diagnose
 from fedcore.worker.entrypoint import import_entrypoint
@@ -36,11 +36,11 @@ from fedcore.worker.versions import Versions
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.baselines.trainer import BaselineTrainer
     from fedcore.client.activity import Activity
     from fedcore.client.lifecycle import Client
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
+    from fedcore.simulation.baselines.trainer import BaselineTrainer
     from fedcore.simulation.runner import SimulatedClients
     from fedcore.worker.assembly import Devices
     from fedcore.worker.readiness import ReadinessFile

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.tensors.model_file import BaseVersion, UpdateFile
-from fedcore.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
+from fedcore.aggregation.tensors.validation import Checked, check_file
 
 CODES = {
     "float32": "F32",

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
-from fedcore.tensors.errors import NoUpdatesError, UpdateRefusedError
+from fedcore.aggregation.tensors.errors import NoUpdatesError, UpdateRefusedError
 
 
 def model(seed, scale=1.0):

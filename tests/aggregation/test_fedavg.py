@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.tensors.errors import NoUpdatesError
-from fedcore.tensors.model_file import BaseVersion
+from fedcore.aggregation.tensors.errors import NoUpdatesError
+from fedcore.aggregation.tensors.model_file import BaseVersion
 
 
 @pytest.fixture

@@ -11,15 +11,15 @@ from safetensors.numpy import load
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.model_file import UpdateFile
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.privacy.secure_aggregation.encoding import SecureCodec, UploadFormat
+from fedcore.privacy.secure_aggregation.masks import Masks
+from fedcore.privacy.secure_aggregation.mean import MaskedMean
 from fedcore.protocol.groups import make_groups
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.protocol.reasons import Rejection
-from fedcore.secure_aggregation.encoding import SecureCodec, UploadFormat
-from fedcore.secure_aggregation.masks import Masks
-from fedcore.secure_aggregation.mean import MaskedMean
-from fedcore.tensors.errors import InvalidResultError
-from fedcore.tensors.model_file import UpdateFile
-from fedcore.tensors.update import ModelBytes, Update
 
 BRAIN = {"codes": {"brain": "BF16"}}
 MOST = 2**29 - 1

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from fedcore.aggregation.exact_mean import ExactMean
 from fedcore.aggregation.partial_sum import merge_partial_sum, write_partial_sum
-from fedcore.tensors.errors import UpdateRefusedError
-from fedcore.tensors.model_file import StoredFile
+from fedcore.aggregation.tensors.errors import UpdateRefusedError
+from fedcore.aggregation.tensors.model_file import StoredFile
 
 
 def tensors(random, spread):

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.tensors.errors import InvalidResultError
-from fedcore.tensors.model_file import BaseVersion, StoredFile
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile
 
 ADAPTIVE = {"beta1": 0.8, "beta2": 0.9, "tau": 0.01, "learningRate": 0.5}
 

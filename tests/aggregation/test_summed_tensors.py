@@ -14,7 +14,7 @@ from safetensors.numpy import load
 
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
-from fedcore.tensors.errors import InvalidResultError, NoUpdatesError, UpdateRefusedError
+from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError, UpdateRefusedError
 
 
 def summed(files, tensors):

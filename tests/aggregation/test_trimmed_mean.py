@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
+from fedcore.aggregation.tensors.errors import NoUpdatesError
 from fedcore.spec.loading import InvalidJobError, parse_job
-from fedcore.tensors.errors import NoUpdatesError
 
 TRIMMED = ALGORITHMS["trimmedmean"]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import GATEWAY_LABELS
 from fedcore_operator.api.settings import HubSettings, OperatorSettings
 from support.programs import program

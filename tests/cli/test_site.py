@@ -9,8 +9,8 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from fedcore.auth.keys import Challenger
 from fedcore.cli.site import app
+from fedcore.protocol.auth.keys import Challenger
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import read_policy
 from fedcore.spec.loading import load_job

@@ -7,11 +7,11 @@ import polars as pl
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from fedcore.cli.main import app
+from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
+from fedcore.tables.statistics.releases import Release, ReleaseLog
+from fedcore.tables.statistics.summary import summarize
 from fedcore.tasks import Schema
-from fedcore.tasks.statistics.releases import Release, ReleaseLog
-from fedcore.tasks.statistics.summary import summarize
 from fedcore.tasks.task import StatisticsPolicy
 from support import warm
 from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator, until

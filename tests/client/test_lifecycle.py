@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load
 
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, Pipeline
 from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import TaskOrder
 from fedcore.tasks import Evaluated, Trained
-from fedcore.tensors.weights_file import WeightsFile
 from support.clients import options, train, welcome
 
 ZERO = {"w": np.zeros(1, np.float32)}

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from safetensors.numpy import save
 
+from fedcore.aggregation.tensors.model_file import BaseVersion
+from fedcore.aggregation.tensors.validation import Checked, check_file
 from fedcore.coordinator.storage.spool import Spool, Upload
-from fedcore.tensors.model_file import BaseVersion
-from fedcore.tensors.validation import Checked, check_file
 
 
 def read_at(data):

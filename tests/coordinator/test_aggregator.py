@@ -11,11 +11,11 @@ import xxhash
 from safetensors.numpy import load, save
 
 from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.tensors.errors import UpdateRefusedError
 from fedcore.coordinator import aggregator as module
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.spec import Spec
-from fedcore.tensors.errors import UpdateRefusedError
 
 SHAPE = (301, 257)
 WORKERS = 8

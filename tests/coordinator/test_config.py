@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.coordinator.config import CoordinatorOptions
-from fedcore.process.options import InvalidOptionsError
 
 NEEDED = {"FEDCORE_JOB_FILE": "/etc/fedcore/job/job.json", "FEDCORE_RUN_DIR": "/var/lib/fedcore/mnist"}
 SECURED = {"FEDCORE_TOKEN_KEY_FILE": "/k", "FEDCORE_TLS_CERT_FILE": "/c", "FEDCORE_TLS_KEY_FILE": "/t"}

@@ -18,6 +18,8 @@ import pytest
 import xxhash
 from safetensors.numpy import load, save
 
+from fedcore.aggregation.tensors.roles import TensorRole
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor, header_size
 from fedcore.coordinator import main
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import run
@@ -29,9 +31,7 @@ from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.protocol.run_files import JOB as JOB_FILE
-from fedcore.report.run_directory import lock_run_dir, read_events
-from fedcore.tensors.roles import TensorRole
-from fedcore.tensors.safetensors_header import Layout, Tensor, header_size
+from fedcore.reporting.run_directory import lock_run_dir, read_events
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
 from support.checksum import sum64

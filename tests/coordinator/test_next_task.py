@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 from safetensors.numpy import save
 
+from fedcore.client.transport.http import HttpClient
 from fedcore.protocol.messages import MAX_ATTACHED_BYTES
-from fedcore.transport.http import HttpClient
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,7 @@ from fedcore.engine import messages as msg
 from fedcore.engine.features.model_selection import ModelSelection
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, SUMMARY
-from fedcore.report.run_directory import read_events
+from fedcore.reporting.run_directory import read_events
 from fedcore.spec import Spec
 from support.events import make_event
 

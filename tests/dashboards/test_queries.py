@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics import catalogue as coordinator
-from fedcore.process.metrics import Kind
 from fedcore_operator.metrics import catalogue as operator
 from support.promql import EXPORTED, check
 from tests.dashboards.queries import queries, shipped

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from charts.dashboards.reference import PAGE, reference
+from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics.catalogue import CATALOGUE as COORDINATOR
-from fedcore.process.metrics import Kind
 from fedcore.worker.metrics import CATALOGUE as WORKER
 from fedcore_operator.metrics.catalogue import CATALOGUE as OPERATOR
 

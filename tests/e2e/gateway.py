@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-from fedcore.auth.certificates import authority, issue
+from fedcore.protocol.auth.certificates import authority, issue
 from support.proxies import FRONT
 from tests.cluster.commands import run
 from tests.cluster.images import reference

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
 from tests.cluster.commands import wait_until
 from tests.cluster.kubernetes import Kubernetes, Manifest

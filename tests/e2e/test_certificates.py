@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from tests.cluster.commands import wait_until
 from tests.e2e.jobs import apply_slow_job

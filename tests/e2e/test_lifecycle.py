@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import yaml
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import own_cluster

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.auth.tokens import make_token
+from fedcore.protocol.auth.tokens import make_token
 from fedcore.spec import Status
 from support.asking import ask
 from support.programs import leave_out

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_metrics
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.kubelet_volume import write_volume
 from support.programs import program

@@ -7,17 +7,17 @@ import json
 import numpy as np
 import pytest
 
-from fedcore.auth.keys import sign
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.state import Stage
+from fedcore.privacy.secure_aggregation.errors import InvalidSharesError
+from fedcore.privacy.secure_aggregation.rounds import HeldSum, SecureRounds
+from fedcore.protocol.auth.keys import sign
 from fedcore.protocol.cohort import hash_share
 from fedcore.protocol.events import UpdateReceived, VersionEvaluated
 from fedcore.protocol.messages import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Rejection
 from fedcore.protocol.seeds import shuffled_indexes
-from fedcore.secure_aggregation.errors import InvalidSharesError
-from fedcore.secure_aggregation.rounds import HeldSum, SecureRounds
 from support.masked_sums import Members, masked
 
 KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.EVALUATE, TaskKind.SUM})

@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedcore.aggregation.transforms.weight_cap import sample_limit
 from fedcore.engine import messages as msg
-from fedcore.transforms.weight_cap import sample_limit
 
 
 @pytest.mark.parametrize(

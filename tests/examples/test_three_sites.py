@@ -6,10 +6,10 @@ import sys
 import pytest
 import yaml
 
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.cli.init import init
+from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.protocol.messages import FixedPointEncoding
-from fedcore.secure_aggregation.encoding import UploadFormat
-from fedcore.tensors.weights_file import WeightsFile
 from support import warm
 from tests.examples.conftest import TEMPLATES
 

@@ -18,7 +18,7 @@ SAMPLES = {"transformers": 100, "lightning": 200, "keras": 200}
 KILL = """
 import os, signal
 from pathlib import Path
-from fedcore.scripts.trainers.training import Training
+from fedcore.integrations.scripts.trainers.training import Training
 
 def report(self, done, report=Training.report):
     if self.whole_epochs == 2 and done > 0.5 and not Path("killed").exists():

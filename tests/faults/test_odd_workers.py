@@ -5,9 +5,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.history import RunHistoryBuilder
-from fedcore.report.run_directory import read_events
-from fedcore.report.run_page import run_page
+from fedcore.reporting.history import RunHistoryBuilder
+from fedcore.reporting.run_directory import read_events
+from fedcore.reporting.run_page import run_page
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from fedcore.auth.keys import Challenger, create_site_key, public_text, read_site_key
-from fedcore.auth.tokens import make_token
 from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.local.ports import reserve
+from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
+from fedcore.protocol.auth.tokens import make_token
 from fedcore.sites.policy import HubAddress
 from fedcore.sites.runner import SiteSettings, _HubWatcher
 from support import warm

@@ -20,13 +20,13 @@ from unittest.mock import patch
 
 from pydantic import ValidationError
 
-from fedcore.auth.keys import public_text
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.client.transport.errors import TransientError
+from fedcore.privacy.secure_aggregation import roster
+from fedcore.protocol.auth.keys import public_text
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode, SumOrder, Welcome, to_struct
-from fedcore.secure_aggregation import roster
-from fedcore.tensors.weights_file import WeightsFile
-from fedcore.transport.errors import TransientError
 from tests.fuzzing.observations import ENCODING, Observations
 from tests.fuzzing.site import Site
 from tests.fuzzing.task import make_model

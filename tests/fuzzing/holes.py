@@ -8,7 +8,7 @@ import sys
 from tests.support.mutations import report, run_mutated
 
 HISTORIES = range(10_000)
-_CLIENT = "secure_aggregation/client.py"
+_CLIENT = "privacy/secure_aggregation/client.py"
 HOLES = {
     "a trained model is uploaded as the initial weights": [(_CLIENT, "if model is None and self._has_trained:", "if False:")],
     "the other sites get other terms": [("protocol/messages.py", "if name not in _UNSIGNED}", "if False}")],
@@ -26,10 +26,10 @@ HOLES = {
         ("worker/assembly.py", "SIMULATION: welcome.client_sums is not None", "SIMULATION: False")
     ],
     "a rejection quotes a value": [
-        ("secure_aggregation/encoding.py", "has a value that changes by more", "changes by {largest}, which is more"),
+        ("privacy/secure_aggregation/encoding.py", "has a value that changes by more", "changes by {largest}, which is more"),
         ("worker/worker.py", '"declined": declined, "detail": ""', '"declined": declined'),
     ],
-    "a model is reused without one site": [("secure_aggregation/member.py", "{UPDATES: included}", "{}")],
+    "a model is reused without one site": [("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")],
     "a model is reused with other epochs for one site": [(_CLIENT, "self._history.epochs(self._model_sha256) or ", "")],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""

@@ -9,12 +9,12 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load
 
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.privacy.secure_aggregation.encoding import UploadFormat
+from fedcore.privacy.secure_aggregation.errors import UnmaskingError
+from fedcore.privacy.secure_aggregation.ring import add_packed, signed
+from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.messages import FixedPointEncoding
-from fedcore.secure_aggregation.encoding import UploadFormat
-from fedcore.secure_aggregation.errors import UnmaskingError
-from fedcore.secure_aggregation.ring import add_packed, signed
-from fedcore.secure_aggregation.unmasking import recover_masks
-from fedcore.tensors.weights_file import WeightsFile
 from tests.fuzzing.task import TELLTALE, make_model
 
 ENCODING = FixedPointEncoding(exact_bytes=80, max_change=100)

@@ -4,8 +4,8 @@ import threading
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from fedcore.auth.tokens import create_secret
 from fedcore.client.options import WorkerOptions
+from fedcore.protocol.auth.tokens import create_secret
 from fedcore.protocol.messages import REPORT_HEADER, UploadReply
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler

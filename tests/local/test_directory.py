@@ -7,8 +7,8 @@ import stat
 
 import pytest
 
-from fedcore.report import run_directory as directory
-from fedcore.report.run_directory import RunDirectoryError, lock_run_dir, open_run_directory
+from fedcore.reporting import run_directory as directory
+from fedcore.reporting.run_directory import RunDirectoryError, lock_run_dir, open_run_directory
 from fedcore.spec.loading import load_job
 from support.events import event_line
 

@@ -11,7 +11,7 @@ import pytest
 from fedcore.local.event_tail import EventTail
 from fedcore.protocol.events import WorkerLeft
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.run_directory import read_events
+from fedcore.reporting.run_directory import read_events
 from support.events import event_line
 
 

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from fedcore.report.write_report import INSTALL_HINT
+from fedcore.reporting.write_report import INSTALL_HINT
 from support.runs import hold, release
 
 
@@ -262,7 +262,7 @@ def test_without_what_draws_all_else_is_written_and_one_line_says_how_to_get_it(
 
 @pytest.mark.slow
 def test_a_report_that_cannot_be_drawn_changes_nothing_about_the_end(runs):
-    (runs.folder / "sitecustomize.py").write_text("import fedcore.report.write_report as w\nw.read_history = None\n")
+    (runs.folder / "sitecustomize.py").write_text("import fedcore.reporting.write_report as w\nw.read_history = None\n")
     runs.environment["PYTHONPATH"] = f"{runs.folder}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"
     done = runs.run("--report", "--rounds", "1", "-q")
     assert done.exit_code == 0

@@ -7,9 +7,9 @@ import json
 
 import pytest
 
+from fedcore._util.process.launcher import Launcher
 from fedcore.local.runner import Plan, _Runner
-from fedcore.process.launcher import Launcher
-from fedcore.report.run_directory import open_run_directory
+from fedcore.reporting.run_directory import open_run_directory
 from fedcore.spec.loading import load_job
 from support.checkpoints import write_checkpoint
 

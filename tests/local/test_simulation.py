@@ -173,7 +173,7 @@ TORCH_TASK = """
 import torch
 from torch import nn
 
-from fedcore.tasks.torch import TorchTask
+from fedcore.tasks.torch.task import TorchTask
 
 
 def task(context):

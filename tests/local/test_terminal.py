@@ -14,8 +14,8 @@ pytestmark = pytest.mark.slow
 
 DRAW = """
 from rich.console import Console
-from fedcore.views.live_state import LiveState
-from fedcore.views.live_view import LiveView
+from fedcore.reporting.views.live_state import LiveState
+from fedcore.reporting.views.live_view import LiveView
 from fedcore.spec import Quorum
 
 header = "fedcore 0.1.0 · steps · 3 workers · quorum 3 of 3 (75 %) · 1000 rounds"

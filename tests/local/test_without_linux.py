@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from fedcore._util.files.sync import sync_file
+from fedcore._util.process.launcher import Command, Launcher
 from fedcore.coordinator.main import raise_file_limit
-from fedcore.files.sync import sync_file
-from fedcore.process.launcher import Command, Launcher
 from support.runs import hold, release
 
 ROOT = Path(__file__).parents[2]

@@ -11,10 +11,10 @@ import pytest
 import xgboost
 
 from bench import boosting as bench
-from fedcore.auth.keys import public_text
 from fedcore.cli.site import _warning
 from fedcore.models.boosting import Boosting, BoostingTask, bins, task, to_xgboost
 from fedcore.models.categories import decode_categories, encode_categories, table_shape
+from fedcore.protocol.auth.keys import public_text
 from fedcore.spec.loading import load_job
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DeclinedError, InvalidParameterError

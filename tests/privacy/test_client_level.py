@@ -9,6 +9,10 @@ import pytest
 from scipy import stats
 
 from fedcore.aggregation.exact_mean import Workspace
+from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
+from fedcore.aggregation.tensors.model_file import BaseVersion, PartialSum, UpdateFile, memory_reader
+from fedcore.aggregation.tensors.validation import check_file
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
@@ -21,10 +25,6 @@ from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
 from fedcore.protocol.messages import Hello, UpdateReport
 from fedcore.spec import Spec
-from fedcore.tensors.errors import InvalidResultError, UpdateRefusedError
-from fedcore.tensors.model_file import BaseVersion, PartialSum, UpdateFile, memory_reader
-from fedcore.tensors.validation import check_file
-from fedcore.tensors.weights_file import WeightsFile
 from fedcore.worker.trial import try_task
 from tests.reference import harness
 from tests.reference.compare import run

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.files.checksums import dump_checked
+from fedcore._util.files.checksums import dump_checked
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger, read_ledger
 

@@ -29,11 +29,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
-from fedcore.auth.keys import coordinator_key, public_text
-from fedcore.auth.tokens import create_key, create_secret, make_token, read_key
-from fedcore.baselines.trainer import BaselineTrainer
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
+from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.config import CoordinatorOptions
@@ -48,15 +46,17 @@ from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
+from fedcore.protocol.auth.keys import coordinator_key, public_text
+from fedcore.protocol.auth.tokens import create_key, create_secret, make_token, read_key
 from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
-from fedcore.report.run_directory import check_same_run, read_end, read_event
+from fedcore.reporting.run_directory import check_same_run, read_end, read_event
+from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.strategy.server import answer
-from fedcore.transport.errors import HttpStatusError, TransientError
 from fedcore.worker.errors import SessionLostError
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
@@ -189,7 +189,7 @@ class Killed(BaseException):
 
 
 class WorkerProcess:
-    """One start of a worker. It is also its transport, with the methods of `fedcore.transport.http.HttpClient`."""
+    """One start of a worker. It is also its transport, with the methods of `fedcore.client.transport.http.HttpClient`."""
 
     def __init__(self, cluster, options, upstream, relay):
         self.record, self._cluster, self._options, self._relay = upstream.record, cluster, options, relay
@@ -573,7 +573,7 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch.object(Aggregator, "close", close_round))
         stack.enter_context(patch.object(LateUpdates, "take", take_late))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
-        stack.enter_context(patch("fedcore.object_storage.bucket.open_store", return_value=MemoryStore()))
+        stack.enter_context(patch("fedcore.coordinator.object_storage.bucket.open_store", return_value=MemoryStore()))
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         stack.enter_context(patch.object(os, "fsync", lambda _descriptor: None))
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))

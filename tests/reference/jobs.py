@@ -13,7 +13,7 @@ from itertools import combinations
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import ValidationError
 
-from fedcore.auth.keys import public_text
+from fedcore.protocol.auth.keys import public_text
 from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES, REQUEST_ARGUMENTS
 from fedcore.spec import Spec
 from tests.reference.model import OPTIMIZERS, Job
@@ -87,7 +87,9 @@ _SUPERVISOR = "only a supervisor reads it, and restarts are drawn as faults"
 _LIMIT = "a time limit: it can fail a job, but changes no result"
 NOT_DRAWN = {
     "task.entrypoint": "there is one task",
-    **dict.fromkeys(["task.script.path", "task.script.args", "task.script.processes"], "a script is a process; see tests/scripts"),
+    **dict.fromkeys(
+        ["task.script.path", "task.script.args", "task.script.processes"], "a script is a process; see tests/integrations/scripts"
+    ),
     "task.parameters": "they carry the traits of the task",
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,

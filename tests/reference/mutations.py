@@ -15,7 +15,7 @@ MUTATIONS = {
         "self._evaluate(file.tensors()",
     ),
     "tensors arrive in the order of the file": (
-        "tensors/weights_file.py",
+        "aggregation/tensors/weights_file.py",
         "self._array(self._layout.tensor(name)) for name in self._layout.names}",
         "self._array(self._layout.tensor(name)) for name in (tensor.name for tensor in self._layout.tensors)}",
     ),
@@ -26,7 +26,7 @@ MUTATIONS = {
     ),
     "a restarted task draws another data split": ("client/task_runner.py", ', self._seeded("create"):', ":"),
     "a start file loses the roles of the task": ("coordinator/startup.py", "    if task.roles:", "    if False:"),
-    "the summary omits a worker whose late update counted": ("report/run_state.py", "if event.counts_in is not None:", "if False:"),
+    "the summary omits a worker whose late update counted": ("reporting/run_state.py", "if event.counts_in is not None:", "if False:"),
     "a simulation process evaluates only if its first client does": (
         "simulation/runner.py",
         "first.tasks | {TaskKind.EVALUATE}",

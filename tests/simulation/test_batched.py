@@ -13,17 +13,17 @@ from torch import nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, AdamW
 
+from fedcore.aggregation.tensors.request import EXTRA, REQUEST, Call, RequestFile
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Pipeline
 from fedcore.protocol.messages import ClientSums, TaskOrder, WorkOrder
 from fedcore.simulation import runner
-from fedcore.tasks.batched import trainer, training
+from fedcore.simulation.batched import trainer, training
 from fedcore.tasks.task import Context, Work, creating_task
-from fedcore.tasks.torch import TorchTask
-from fedcore.tasks.torch_private_task import PrivateTorchTask
-from fedcore.tensors.request import EXTRA, REQUEST, Call, RequestFile
-from fedcore.tensors.weights_file import WeightsFile
+from fedcore.tasks.torch.private_task import PrivateTorchTask
+from fedcore.tasks.torch.task import TorchTask
 from support.clients import options, train, welcome
 
 SIZES = [10, 4, 14, 0, 6, 9, 10, 3]

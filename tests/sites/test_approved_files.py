@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore._util.files.project import project_files
 from fedcore.client.options import WorkerOptions
-from fedcore.files.project import project_files
 from fedcore.sites import approved_files
 from fedcore.sites.approved_files import MAX_FILE_BYTES, read_approved_files, record_outputs
 from fedcore.sites.offers import Offer
@@ -177,6 +177,6 @@ def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(project, mo
 
 
 def test_the_project_of_a_flower_app_is_the_app(project):
-    assert checksum(project, "fedcore.flower.task:client_app") == ""
+    assert checksum(project, "fedcore.integrations.flower.task:client_app") == ""
     write(project, {"pyproject.toml": "[tool.flwr.app]", ".gitignore": "*.toml"})
-    assert read_approved_files("fedcore.flower.task:client_app", project).digests.keys() == {*FILES, "pyproject.toml"}
+    assert read_approved_files("fedcore.integrations.flower.task:client_app", project).digests.keys() == {*FILES, "pyproject.toml"}

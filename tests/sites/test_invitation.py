@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
 from fedcore.cli.init import init, templates
 from fedcore.cli.site import app
 from fedcore.coordinator.job_file import read_job_input
+from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
 from fedcore.sites.hub_directory import HubDirectory
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import read_policy

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from fedcore.auth.keys import Challenger, create_site_key, prove, public_text, read_site_key
+from fedcore.protocol.auth.keys import Challenger, create_site_key, prove, public_text, read_site_key
 from fedcore.sites.offers import Offer, read_offers, sign_offers
 from fedcore.spec import Site
 from fedcore.spec.loading import parse_job

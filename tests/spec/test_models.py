@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
+from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.files.strict_model import Model
 from fedcore.spec import API_VERSION, KIND, FederatedJob, format_indexes, local_tls, models, parse_indexes
 from fedcore.spec.quorum import required
 

@@ -2,7 +2,7 @@
 
 import xxhash
 
-from fedcore.files.checksums import dump_checked
+from fedcore._util.files.checksums import dump_checked
 
 
 def write_checkpoint(versions, number, weights):

@@ -1,9 +1,9 @@
 """Drive a client, or a process of simulated clients, without a coordinator."""
 
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.messages import TaskOrder, Welcome
-from fedcore.tensors.weights_file import WeightsFile
 
 
 def welcome(**changes):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import psutil
 
-from fedcore.auth.tokens import make_token
+from fedcore.protocol.auth.tokens import make_token
 from support import warm
 from support.json_lines import read_json_lines
 from support.programs import ON_LINUX

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load, save
 
-from fedcore.auth.tokens import make_token
+from fedcore.protocol.auth.tokens import make_token
 from support.coordinator import Coordinator, Worker
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS

@@ -7,11 +7,11 @@ from random import Random
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fedcore.privacy.secure_aggregation.history import SumHistory
+from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort, SumContext
 from fedcore.protocol.groups import unmasking_threshold
-from fedcore.secure_aggregation.history import SumHistory
-from fedcore.secure_aggregation.member import Member, MemberState, Trust
-from fedcore.secure_aggregation.unmasking import recover_masks
 
 
 def context(round_number=1, *, base="ab" * 32, terms="ef" * 32):

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import promql_parser as promql
 
+from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics import catalogue as coordinator
-from fedcore.process.metrics import Kind
 from fedcore.worker import metrics as worker
 from fedcore_operator.metrics import catalogue as operator
 

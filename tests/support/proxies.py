@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from support.coordinator import until
 from support.programs import program
 from support.prometheus import Server

@@ -15,7 +15,7 @@ from support.programs import program
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from fedcore.process.metrics import MetricDefinition
+    from fedcore._util.process.metrics import MetricDefinition
 
 PROCESS = "process_"
 """What the library's collector of the process itself exposes."""

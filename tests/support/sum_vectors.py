@@ -11,15 +11,15 @@ import json
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.privacy.secure_aggregation.encoding import SecureCodec
+from fedcore.privacy.secure_aggregation.history import SumHistory
+from fedcore.privacy.secure_aggregation.masks import Masks
+from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort, SumContext
 from fedcore.protocol.groups import unmasking_threshold
 from fedcore.protocol.messages import Welcome
-from fedcore.secure_aggregation.encoding import SecureCodec
-from fedcore.secure_aggregation.history import SumHistory
-from fedcore.secure_aggregation.masks import Masks
-from fedcore.secure_aggregation.member import Member, MemberState, Trust
-from fedcore.tensors.update import ModelBytes, Update
-from fedcore.tensors.weights_file import WeightsFile
 
 MEMBERS = 4
 WELCOME = Welcome(

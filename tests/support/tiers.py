@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.process.launcher import Launcher
+from fedcore._util.process.launcher import Launcher
 
 TIERS = ("smoke", "slow", "long", "examples", "apiserver", "e2e")
 _PROGRAMS = str(Path(sys.executable).parent)

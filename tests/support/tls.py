@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from fedcore.auth.certificates import Pair, authority, issue
+from fedcore.protocol.auth.certificates import Pair, authority, issue
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -22,9 +22,9 @@ from functools import cache
 from multiprocessing import connection, util
 from pathlib import Path
 
+from fedcore._util.process.launcher import FORK_SERVER, Command, Launcher
 from fedcore.cli import main as cli
-from fedcore.process.launcher import FORK_SERVER, Command, Launcher
-from fedcore.report.write_report import can_draw
+from fedcore.reporting.write_report import can_draw
 
 FORKS = hasattr(fcntl, "F_SETLEASE")
 """Only on Linux. Every fork imports this module, so it cannot use `support.programs`."""
@@ -40,7 +40,7 @@ _OPTIONS = {"stdin", "stdout", "stderr", "cwd", "env", "text"}
 @cache
 def _launcher():
     commands = ["fedcore.cli.run", "fedcore.cli.runs", "fedcore.relay.runner", "fedcore.sites.runner"]
-    return Launcher([*cli._PRELOAD, *commands, "psutil", *(["fedcore.report.plots"] if can_draw() else [])])
+    return Launcher([*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])])
 
 
 def start(command, **options):

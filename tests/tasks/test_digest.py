@@ -33,8 +33,8 @@ def write(folder, files):
     [
         pytest.param("own_task:task", {"own_task.py", "own_helper.py"}, id="module"),
         pytest.param("src/train.py", {"src/train.py", "src/near.py", "own_helper.py"}, id="script"),
-        pytest.param("fedcore.flower.task:client_app", APP, id="Flower's ClientApp"),
-        pytest.param("fedcore.flower.strategy:StockFedAvg", APP, id="Flower's ServerApp"),
+        pytest.param("fedcore.integrations.flower.task:client_app", APP, id="Flower's ClientApp"),
+        pytest.param("fedcore.integrations.flower.strategy:StockFedAvg", APP, id="Flower's ServerApp"),
         pytest.param("missing:task", set(), id="not found"),
     ],
 )

@@ -8,11 +8,11 @@ import threading
 
 import pytest
 
+from fedcore.client.transport import http as client_module
+from fedcore.client.transport.errors import TransientError
+from fedcore.client.transport.http import HttpClient
+from fedcore.client.transport.observer import Observer
 from fedcore.coordinator.server.limits import Limits
-from fedcore.transport import http as client_module
-from fedcore.transport.errors import TransientError
-from fedcore.transport.http import HttpClient
-from fedcore.transport.observer import Observer
 from support.coordinator import until
 from support.proxies import FRONT, forwarding, running, signing_anew
 from tests.docs.pages import pages

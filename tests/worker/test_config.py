@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.client.options import WorkerOptions
-from fedcore.process.options import InvalidOptionsError
 
 LEAST = {"FEDCORE_COORDINATOR": "http://localhost:8470/", "FEDCORE_ENTRYPOINT": "package.module:task"}
 

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from fedcore.aggregation.tensors.request import REQUEST, Call, ReplyTensor
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.messages import Welcome
 from fedcore.relay.options import RelayOptions
 from fedcore.relay.runner import DeviceRunner
-from fedcore.tensors.request import REQUEST, Call, ReplyTensor
 from fedcore.worker.assembly import options_in_effect
 
 SIMULATED, COUNTS = {"client_sums": {"clients": "0"}}, {"methods": ["train", "counts"]}

@@ -7,9 +7,9 @@ import json
 
 import pytest
 
-from fedcore.auth.keys import public_text
+from fedcore.privacy.secure_aggregation.history import SumHistory
+from fedcore.protocol.auth.keys import public_text
 from fedcore.protocol.messages import Welcome
-from fedcore.secure_aggregation.history import SumHistory
 from support.masked_sums import Members, secure_welcome
 
 

@@ -12,13 +12,13 @@ import pytest
 import safetensors.numpy
 
 from bench.resume import BreakingLink
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
-from fedcore.process.options import InvalidOptionsError
+from fedcore.client.transport import http as client_module
+from fedcore.client.transport.http import HttpClient
+from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import REPORT_HEADER, UpdateReport
-from fedcore.transport import http as client_module
-from fedcore.transport.http import HttpClient
-from fedcore.transport.proxy import find_proxy
 from support.coordinator import JOB, start_coordinator, stop_coordinator, token_of, until
 from support.proxies import FRONT, forwarding, running, signing_anew
 from tests.docs.pages import pages

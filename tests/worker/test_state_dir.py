@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore._util.files.lock import lock_file
 from fedcore.client.exit_status import ExitReason
-from fedcore.files.lock import lock_file
 
 
 def test_a_worker_waits_until_the_last_process_has_released_its_folder(server, start, tmp_path):

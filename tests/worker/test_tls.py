@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 import pytest
 import safetensors.numpy
 
-from fedcore.auth.certificates import authority
 from fedcore.client.exit_status import ExitReason
-from fedcore.transport.http import HttpClient, TransientError
+from fedcore.client.transport.http import HttpClient, TransientError
+from fedcore.protocol.auth.certificates import authority
 from support.coordinator import until
 from support.tls import DAY
 

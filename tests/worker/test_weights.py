@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from fedcore.tensors.safetensors_header import Layout, Tensor, header_size
-from fedcore.tensors.weights_file import WeightsFile, WeightsFormatError, WeightsMismatchError
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor, header_size
+from fedcore.aggregation.tensors.weights_file import WeightsFile, WeightsFormatError, WeightsMismatchError
 
 
 def file_of(**tensors):

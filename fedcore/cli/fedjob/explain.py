@@ -1,18 +1,17 @@
 """``kubectl fedjob why``: explain the state of a job and what to do about it, from its conditions, events, pods and exit codes.
 
-`explain` is a pure function of a snapshot and the time. The text for each reason is in `fedcore.views.explanations`.
+`explain` is a pure function of a snapshot and the time. The text for each reason is in `fedcore.reporting.views.explanations`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.pods import COORDINATOR
 from fedcore.protocol.progress import Missing
 from fedcore.protocol.reasons import EARLY_STOPS, EndReason
-from fedcore.spec.status import REFUSED
-from fedcore.text import count, first_names
-from fedcore.views.explanations import (
+from fedcore.reporting.views.explanations import (
     CONDITIONS,
     ENDS,
     EXIT_CODES,
@@ -25,6 +24,7 @@ from fedcore.views.explanations import (
     span,
     startup_limit,
 )
+from fedcore.spec.status import REFUSED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -14,10 +14,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from fedcore._util.text import first_names, printable
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, ApiError, CommandError
 from fedcore.cli.fedjob.pods import COORDINATOR, WORKER, newest_first_by_index
 from fedcore.cli.fedjob.watcher import JobSource, JobWatcher
-from fedcore.text import first_names, printable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

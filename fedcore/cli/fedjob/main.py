@@ -377,7 +377,7 @@ def why(job: Job, *, namespace: Namespace = None, context: Context = None, kubec
 
     from fedcore.cli.fedjob.explain import explain
     from fedcore.cli.fedjob.watcher import JobSource
-    from fedcore.views.terminal import wrapped
+    from fedcore.reporting.views.terminal import wrapped
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         source = JobSource(http, chosen, job)

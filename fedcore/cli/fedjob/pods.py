@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedcore.text import one_line
+from fedcore._util.text import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.errors import USAGE, CommandError
 from fedcore.cli.fedjob.fetch import fetch, open_reader, retained_runs
 from fedcore.cli.fedjob.snapshot import metric_values, number
@@ -20,12 +21,11 @@ from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.local.download import download
 from fedcore.protocol.reasons import Outcome, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY
-from fedcore.report.history import RunHistory
-from fedcore.report.run_directory import RunDirectoryLockedError, read_run_id, write_json
-from fedcore.report.tables import ROUND_COLUMNS
-from fedcore.report.write_report import INSTALL_HINT, NoRunError, can_draw, locked, rebuild, write_pages, write_report
-from fedcore.text import count, first_names
-from fedcore.views.final_message import closing
+from fedcore.reporting.history import RunHistory
+from fedcore.reporting.run_directory import RunDirectoryLockedError, read_run_id, write_json
+from fedcore.reporting.tables import ROUND_COLUMNS
+from fedcore.reporting.views.final_message import closing
+from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw, locked, rebuild, write_pages, write_report
 
 if TYPE_CHECKING:
     from fedcore.cli.fedjob.api_client import Http

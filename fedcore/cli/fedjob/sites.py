@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import one_line
 from fedcore.cli.fedjob.errors import ApiError, CommandError
 from fedcore.cli.fedjob.watcher import jobs_path
+from fedcore.reporting.views.explanations import span
+from fedcore.reporting.views.terminal import align
 from fedcore.spec import Status, parse_indexes
 from fedcore.spec.federated_site import SiteSpec, SiteStatus
-from fedcore.text import one_line
-from fedcore.views.explanations import span
-from fedcore.views.terminal import align
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
+from fedcore._util.text import one_line
 from fedcore.cli.fedjob.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.report.summary import End
+from fedcore.reporting.summary import End
 from fedcore.spec import Quorum, Status
 from fedcore.spec.quorum import required
 from fedcore.spec.times import parse_time
-from fedcore.text import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
+from fedcore._util.text import first_names
 from fedcore.cli.fedjob.snapshot import metric_values, number
 from fedcore.protocol.events import (
     CoordinatorExited,
@@ -33,7 +34,6 @@ from fedcore.protocol.events import (
     WorkerWaiting,
 )
 from fedcore.protocol.reasons import EndReason, Outcome
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

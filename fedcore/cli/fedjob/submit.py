@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from fedcore._util.files.project import project_files
+from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
 from fedcore.cli.fedjob.watcher import JobSource
-from fedcore.files.project import project_files
-from fedcore.flower.detection import PYPROJECT, is_flower_app
+from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job
 from fedcore.spec.models import ProjectSpec
-from fedcore.text import count, first_names
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

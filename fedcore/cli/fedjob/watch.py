@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
+from fedcore._util.text import count
 from fedcore.cli.fedjob.errors import TIMED_OUT, UNREACHABLE, CommandError
 from fedcore.cli.fedjob.status_events import events_between
 from fedcore.cli.fedjob.watcher import JobSource, JobWatcher
 from fedcore.protocol.reasons import Phase
-from fedcore.text import count
-from fedcore.views.final_message import headline
-from fedcore.views.live_state import WorkerState
-from fedcore.views.selection import make_view
+from fedcore.reporting.views.final_message import headline
+from fedcore.reporting.views.live_state import WorkerState
+from fedcore.reporting.views.selection import make_view
 
 if TYPE_CHECKING:
     from fedcore.cli.fedjob.api_client import Http

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, fields
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import first_names
 from fedcore.cli.fedjob.errors import USAGE, ApiError, CommandError
 from fedcore.cli.fedjob.snapshot import Snapshot, take_snapshot
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from fedcore.cli.fedjob.api_client import Http

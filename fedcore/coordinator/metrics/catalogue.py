@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedcore.process.metrics import BUILD_INFO, EPOCHS, OPERATIONS, ROUNDS, Label, counter, gauge, histogram
+from fedcore._util.process.metrics import BUILD_INFO, EPOCHS, OPERATIONS, ROUNDS, Label, counter, gauge, histogram
 from fedcore.protocol.methods import METHOD_LABELS, RPC_CODES
 from fedcore.protocol.reasons import EndReason, Outcome, Phase, Rejection, Result
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 
+from fedcore._util.process.metrics import Kind, build
 from fedcore.coordinator.metrics import catalogue as m
-from fedcore.process.metrics import Kind, build
 from fedcore.protocol.events import (
     CheckpointWritten,
     CoordinatorResumed,
@@ -37,7 +37,7 @@ from fedcore.protocol.reasons import Outcome, Result
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from fedcore.process.metrics import MetricDefinition
+    from fedcore._util.process.metrics import MetricDefinition
 
 
 _TIMED = {Result.ACCEPTED, Result.STALE}

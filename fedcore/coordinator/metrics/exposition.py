@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 from prometheus_client.exposition import choose_encoder, gzip_accepted
 from prometheus_client.registry import Collector
 
+from fedcore._util.process.metrics import BUILD_INFO, Kind, Labelled, families
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import READ_COUNTERS
 from fedcore.coordinator.metrics.gauges import WorkerSelection, job_series, read_workers, worker_series
 from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
 from fedcore.coordinator.server.application import HttpPage
-from fedcore.process.metrics import BUILD_INFO, Kind, Labelled, families
-from fedcore.report.trackers import Trackers
+from fedcore.reporting.trackers import Trackers
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric as Family
 
+    from fedcore._util.process.metrics import MetricDefinition
     from fedcore.coordinator.metrics.gauges import Series
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import PageRequest
-    from fedcore.process.metrics import MetricDefinition
 
 
 _READ = tuple(metric for metric in m.CATALOGUE if metric.kind is Kind.GAUGE or metric in READ_COUNTERS)

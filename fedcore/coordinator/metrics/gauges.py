@@ -13,10 +13,10 @@ from fedcore.spec.main_metric import leading_metric
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
+    from fedcore._util.process.metrics import MetricDefinition
     from fedcore.coordinator.metrics.counters import MetricsState
     from fedcore.engine.driver import Driver
     from fedcore.engine.membership import Worker
-    from fedcore.process.metrics import MetricDefinition
     from fedcore.protocol.events import UpdateCompared
 
 

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from prometheus_client import push_to_gateway
 from prometheus_client.exposition import basic_auth_handler, default_handler
 
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable

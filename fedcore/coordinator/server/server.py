@@ -15,6 +15,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+from fedcore._util.process.log import log_failure
 from fedcore.coordinator.errors import (
     HttpError,
     IncompleteBodyError,
@@ -29,7 +30,6 @@ from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.request import HeadReader, response_head
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
-from fedcore.process.log import log_failure
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, STEP_SUFFIX, uploads_path, weights_path
 
 if TYPE_CHECKING:

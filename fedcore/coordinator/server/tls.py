@@ -10,10 +10,10 @@ import ssl
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from fedcore.auth.certificates import CertificateError, Pair, check_certificate, check_pair
+from fedcore._util.files.fingerprint import Fingerprint, fingerprint
+from fedcore._util.process.log import log_event
 from fedcore.coordinator.errors import ServerCertificateError
-from fedcore.files.fingerprint import Fingerprint, fingerprint
-from fedcore.process.log import log_event
+from fedcore.protocol.auth.certificates import CertificateError, Pair, check_certificate, check_pair
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -21,6 +21,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, NoReturn, TypeAlias, TypeVar
 
+from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES, PIECE_BYTES
 from fedcore.coordinator.errors import BodyRefusedError, HttpError, IncompleteBodyError, SlowReaderError, StalledError
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
 from fedcore.coordinator.server.connection import CONTINUE, clear_tls_errors
@@ -39,7 +40,6 @@ from fedcore.protocol.messages import (
     NextRequest,
     UploadReply,
 )
-from fedcore.tensors.validation import LONG_PIECE_BYTES, PIECE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

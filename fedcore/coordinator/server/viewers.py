@@ -13,8 +13,8 @@ from http.cookies import CookieError, SimpleCookie
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlsplit
 
+from fedcore._util.process.options import is_loopback
 from fedcore.coordinator.server.application import HttpPage
-from fedcore.process.options import is_loopback
 
 if TYPE_CHECKING:
     from fedcore.coordinator.server.application import PageRequest, Route

@@ -11,27 +11,27 @@ import json
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.log import log_event
+from fedcore.coordinator.object_storage.bucket import Bucket
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.coordinator.object_storage.manifest import STORED
+from fedcore.coordinator.object_storage.working_copy import WorkingCopy
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.run_storage import RunStorage
-from fedcore.object_storage.bucket import Bucket
-from fedcore.object_storage.errors import BucketError, BucketUnavailableError
-from fedcore.object_storage.manifest import STORED
-from fedcore.object_storage.working_copy import WorkingCopy
-from fedcore.process.log import log_event
 from fedcore.protocol.run_files import MODEL, RESULTS, SUM, VERSIONS
-from fedcore.report.run_directory import count_continuations
+from fedcore.reporting.run_directory import count_continuations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
+    from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.tensors.validation import Checked
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
     from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
-    from fedcore.tensors.model_file import Write
-    from fedcore.tensors.validation import Checked
 
 EVENTS_SECONDS = 30.0
 """Interval at which events are committed between checkpoints. These commits are also how an idle coordinator learns that another one has

@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import xxhash
 
+from fedcore._util.files.checksums import checksum_file, dump_checked
+from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
-from fedcore.files.checksums import checksum_file, dump_checked
-from fedcore.files.sync import link_or_copy, sync_data, sync_directory, sync_file
 from fedcore.protocol.run_files import RETAINED
 from fedcore.protocol.strategy import NOTES
-from fedcore.report.run_directory import read_checkpoint_state
-from fedcore.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
+from fedcore.reporting.run_directory import read_checkpoint_state
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-    from fedcore.tensors.model_file import StoredFile, Write
+    from fedcore.aggregation.tensors.model_file import StoredFile, Write
 
 
 WriteBody: TypeAlias = "Callable[[Write, Write], Checked]"

@@ -9,8 +9,8 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from fedcore.files.sync import sync_file
-from fedcore.process.log import log_event
+from fedcore._util.files.sync import sync_file
+from fedcore._util.process.log import log_event
 from fedcore.protocol.events import (
     CheckpointWritten,
     ClockJumped,
@@ -26,7 +26,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.run_directory import TableFiles, read_events
+from fedcore.reporting.run_directory import TableFiles, read_events
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
-from fedcore.files.checksums import checksum_file, dump_checked, load_checked
-from fedcore.files.sync import sync_directory, sync_file, write_atomically
+from fedcore._util.files.checksums import checksum_file, dump_checked, load_checked
+from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
+from fedcore.privacy.secure_aggregation.rounds import HeldSum
 from fedcore.protocol.cohort import SUM_FORMAT
-from fedcore.secure_aggregation.rounds import HeldSum
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from fedcore._util.text import count
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.events import FileDamaged, RolledBack
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
+    from fedcore.privacy.secure_aggregation.rounds import HeldSum
     from fedcore.protocol.events import Event, VersionEvaluated
-    from fedcore.report.run_state import RunState
-    from fedcore.secure_aggregation.rounds import HeldSum
+    from fedcore.reporting.run_state import RunState
 
 
 class Recovery(NamedTuple):

@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import xxhash
 
-from fedcore.codecs.codec import PLAIN
+from fedcore.aggregation.codecs.codec import PLAIN
+from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.tensors.validation import Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from fedcore.codecs.codec import Codec
+    from fedcore.aggregation.codecs.codec import Codec
+    from fedcore.aggregation.tensors.model_file import BaseVersion
+    from fedcore.aggregation.tensors.validation import Checked
     from fedcore.protocol.messages import UpdateReport
-    from fedcore.tensors.model_file import BaseVersion
-    from fedcore.tensors.validation import Checked
 
 
 MEMORY_BYTES = 32 * 2**20

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
+from fedcore._util.text import count
 from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.main_metric import MODES, Mode, default_metric
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import first_names
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.messages import Fault
@@ -14,7 +15,6 @@ from fedcore.engine.state import EndRequest
 from fedcore.protocol.capabilities import Capability
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason
-from fedcore.text import first_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore.aggregation.transforms.weight_cap import SAMPLES_NEEDED, sample_limit
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.sampling import sampling_order
 from fedcore.protocol.messages import MAX_SAMPLES, TaskKind
-from fedcore.transforms.weight_cap import SAMPLES_NEEDED, sample_limit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

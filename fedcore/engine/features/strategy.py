@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.strategy import DECLINED, NOTES, ORDER, RoundNotes
 from fedcore.spec.quorum import sample_size
-from fedcore.text import count, first_names
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -15,10 +15,10 @@ from fedcore.models.boosting import bins
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations, read_description
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
+from fedcore.tables import as_categories, read_table, site_table
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
 from fedcore.tasks.methods import client_method
-from fedcore.tasks.tables import as_categories, read_table, site_table
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:

@@ -25,8 +25,8 @@ from fedcore.models.regression.newton import Regression
 from fedcore.models.regression.settings import read_settings
 from fedcore.models.regression.site import RegressionTask
 from fedcore.strategy import chain
+from fedcore.tables import read_table, site_table
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.tables import read_table, site_table
 
 if TYPE_CHECKING:
     from fedcore.strategy import Strategy, StrategyContext

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore._util.text import count
 from fedcore.models.regression.analysis import PooledAnalysis, as_csv
 from fedcore.models.regression.plots import survival_plot
 from fedcore.strategy import Done
-from fedcore.text import count
 
 if TYPE_CHECKING:
     from fedcore.models.regression.likelihoods import Floats

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore._util.text import count, first_names
 from fedcore.models.regression.analysis import PooledAnalysis, as_csv
 from fedcore.models.regression.plots import forest_plot
 from fedcore.strategy import Done, StrategyError
-from fedcore.text import count, first_names
 
 if TYPE_CHECKING:
     from fedcore.models.regression.likelihoods import Floats

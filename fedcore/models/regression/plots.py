@@ -6,7 +6,7 @@ import math
 from html import escape
 from typing import TYPE_CHECKING
 
-from fedcore.text import printable
+from fedcore._util.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.tensors.dtypes import dtype_of
-from fedcore.tensors.errors import InvalidResultError, UpdateRefusedError
-from fedcore.tensors.model_file import PartialSum
-from fedcore.tensors.roles import TensorRole
-from fedcore.tensors.update import is_trained, trained_chunks
-from fedcore.tensors.weights_file import WeightsFile
+from fedcore.aggregation.tensors.dtypes import dtype_of
+from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
+from fedcore.aggregation.tensors.model_file import PartialSum
+from fedcore.aggregation.tensors.roles import TensorRole
+from fedcore.aggregation.tensors.update import is_trained, trained_chunks
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedcore.tensors.dtypes import Raw
-    from fedcore.tensors.model_file import BaseVersion, StoredFile, UpdateFile
-    from fedcore.tensors.safetensors_header import Layout, Tensor
+    from fedcore.aggregation.tensors.dtypes import Raw
+    from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile
+    from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 
 _BITS = 32
 """Precision of a delta relative to the clipping norm. The sum of a million deltas is still exact in float64."""

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.process.log import log_event
 from fedcore.aggregation.exact_mean import MeanPiece
+from fedcore.aggregation.tensors.dtypes import dtype_of
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.client_level.clipped_sum import ClippedSum, read_chunk
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
-from fedcore.process.log import log_event
-from fedcore.tensors.dtypes import dtype_of
-from fedcore.tensors.errors import InvalidResultError
-from fedcore.tensors.update import CHUNK_VALUES, is_trained
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
     from fedcore.spec import Spec
-    from fedcore.tensors.model_file import BaseVersion, UpdateFile
 
 
 def expected_clients(spec: Spec) -> int:

@@ -10,8 +10,8 @@ from torch.nn import functional
 
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.mnist.settings import check, load_shares, read_settings
-from fedcore.tasks.torch import TorchTask
-from fedcore.tasks.torch_private_task import PrivateTorchTask
+from fedcore.tasks.torch.private_task import PrivateTorchTask
+from fedcore.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 
+from fedcore._util.text import one_line
 from fedcore.spec.status import MESSAGE_CHARS, Condition, Status
-from fedcore.text import one_line
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import BeforeValidator, ConfigDict, Field, Json
 
-from fedcore.process.options import ProcessOptions
+from fedcore._util.process.options import ProcessOptions
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -19,7 +19,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.auth.certificates import (
+from fedcore._util.process.log import log_event
+from fedcore.protocol.auth.certificates import (
     CertificateError,
     Pair,
     authority,
@@ -29,8 +30,7 @@ from fedcore.auth.certificates import (
     issue,
     only_certificates,
 )
-from fedcore.auth.keys import coordinator_key, public_text
-from fedcore.process.log import log_event
+from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore_operator.errors import CredentialsError
 from fedcore_operator.resources.secrets import certificate_names
 

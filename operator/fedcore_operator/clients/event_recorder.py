@@ -7,9 +7,9 @@ import secrets
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
+from fedcore._util.text import one_line
 from fedcore.spec import API_VERSION, KIND
-from fedcore.text import one_line
 from fedcore_operator.api.names import CONTROLLER_NAME
 from fedcore_operator.controller.admission import CreateResult, create_result
 

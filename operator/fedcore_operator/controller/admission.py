@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.retained_claim import UID_LABEL
-from fedcore.text import first_names
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, set_condition
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle

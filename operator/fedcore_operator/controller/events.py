@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
-from fedcore.text import first_names
+from fedcore._util.text import first_names
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, is_true
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints

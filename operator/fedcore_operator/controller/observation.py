@@ -10,10 +10,10 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import one_line
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import UNDELIVERED_SITES
 from fedcore.spec.times import parse_time
-from fedcore.text import one_line
 from fedcore_operator.api import names
 from fedcore_operator.api.names import Role
 

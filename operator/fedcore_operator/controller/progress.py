@@ -6,11 +6,11 @@ import math
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import one_line
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
 from fedcore.spec.status import MISSING_CHARS, BestRound, MetricValue, MissingWorkers, ProgressStatus, RecentRound, SlowWorker
-from fedcore.text import one_line
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

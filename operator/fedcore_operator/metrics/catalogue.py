@@ -5,7 +5,7 @@ Series of jobs have the namespace of the job, not of the operator, so they are s
 
 from __future__ import annotations
 
-from fedcore.process.metrics import BUILD_INFO, OPERATIONS, Label, counter, gauge, histogram
+from fedcore._util.process.metrics import BUILD_INFO, OPERATIONS, Label, counter, gauge, histogram
 from fedcore.protocol.reasons import EndReason
 
 _PHASES = ("Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed")

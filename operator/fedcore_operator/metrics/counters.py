@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import ProcessCollector
 
-from fedcore.process.metrics import BUILD_INFO, build
+from fedcore._util.process.metrics import BUILD_INFO, build
 from fedcore.protocol.reasons import SUCCESSES
 from fedcore.version import build_version
 from fedcore_operator.api.conditions import ConditionType, condition, end_reason, is_finished

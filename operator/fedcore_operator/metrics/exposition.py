@@ -11,7 +11,7 @@ from aiohttp import web
 from prometheus_client.exposition import choose_encoder, gzip_accepted
 from prometheus_client.registry import Collector
 
-from fedcore.process.metrics import families
+from fedcore._util.process.metrics import families
 from fedcore_operator.api.job import StoredJob, parse_job
 from fedcore_operator.metrics import catalogue as metrics
 from fedcore_operator.metrics.job_series import Sample, job_samples, phase_samples

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Any
 
-    from fedcore.process.metrics import MetricDefinition
+    from fedcore._util.process.metrics import MetricDefinition
     from fedcore.spec import Status
     from fedcore_operator.api.job import StoredJob
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.auth.tokens import make_token
+from fedcore.protocol.auth.tokens import make_token
 from fedcore_operator.api.names import COORDINATOR_HOSTNAME, join_secret_name, key_secret_name, tls_secret_name
 from fedcore_operator.resources.metadata import Manifest, child_metadata
 

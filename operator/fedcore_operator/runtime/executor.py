@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, ParamSpec
 
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
 from fedcore.spec import KIND
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api import names

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from aiohttp import web
 from pydantic import ValidationError
 
-from fedcore.auth.keys import Challenger
-from fedcore.auth.tokens import read_key
-from fedcore.files.fingerprint import fingerprint
-from fedcore.process.log import log_event, log_repeated
-from fedcore.process.options import InvalidOptionsError
+from fedcore._util.files.fingerprint import fingerprint
+from fedcore._util.process.log import log_event, log_repeated
+from fedcore._util.process.options import InvalidOptionsError
+from fedcore.protocol.auth.keys import Challenger
+from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call

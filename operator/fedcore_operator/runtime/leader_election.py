@@ -6,7 +6,7 @@ import asyncio
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from fedcore.process.log import log_event
+from fedcore._util.process.log import log_event
 from fedcore_operator.clients.permissions import LEASE
 from fedcore_operator.errors import LeaseLostError
 

@@ -7,7 +7,7 @@ import os
 import traceback
 from typing import TYPE_CHECKING
 
-from fedcore.process.log import Level, log_event
+from fedcore._util.process.log import Level, log_event
 
 if TYPE_CHECKING:
     from fedcore_operator.api.settings import HubSettings, OperatorSettings

@@ -14,8 +14,8 @@ from aiohttp import web
 from kopf._cogs.structs.references import Insights  # nothing public tells whether kopf has found what to watch
 from prometheus_client import CollectorRegistry
 
-from fedcore.process.log import log_event, log_failure
-from fedcore.process.options import InvalidOptionsError
+from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.spec import KIND
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.clients.credentials import create_hub_key, open_credentials, reload_credentials

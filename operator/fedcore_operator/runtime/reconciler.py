@@ -11,7 +11,7 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
-from fedcore.process.log import log_event, log_failure
+from fedcore._util.process.log import log_event, log_failure
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
 from fedcore_operator.clients.event_recorder import EventRecorder

@@ -13,8 +13,8 @@ from fedcore.client.exit_status import ExitReason, after_fault
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
+from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
 from fedcore.spec.status import REFUSED
-from fedcore.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
 from fedcore_operator.api.conditions import ConditionType, Reason
 from fedcore_operator.controller.admission import ApiStatus, dry_run_result
 from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS

@@ -15,8 +15,8 @@ from fedcore.cli.fedjob.fetch import fetch, open_reader, reader_pod, run_dir_of
 from fedcore.cli.fedjob.kubectl import Kubectl, Target
 from fedcore.cli.fedjob.report import ReportOptions, report
 from fedcore.cli.fedjob.snapshot import take_snapshot
-from fedcore.object_storage.bucket import Bucket
-from fedcore.object_storage.working_copy import WorkingCopy
+from fedcore.coordinator.object_storage.bucket import Bucket
+from fedcore.coordinator.object_storage.working_copy import WorkingCopy
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import run_name
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
@@ -195,7 +195,7 @@ def test_without_a_claim_the_report_has_what_the_status_holds(tmp_path, kubectl,
 
 def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl, first_round, monkeypatch):
     store, url = MemoryStore(), "s3://bucket/mnist"
-    monkeypatch.setattr("fedcore.object_storage.bucket.open_store", lambda *_: store)
+    monkeypatch.setattr("fedcore.coordinator.object_storage.bucket.open_store", lambda *_: store)
     cluster = Cluster(running(COMPLETE, spec={"coordinator": {"checkpoint": {"url": url}}}, phase="Succeeded"), [])
     with pytest.raises(CommandError, match=f"with the AWS credentials of this shell: {url} contains no run"):
         report(cluster, kubectl, "mnist", ReportOptions())

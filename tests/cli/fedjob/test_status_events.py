@@ -10,7 +10,7 @@ from fedcore.cli.fedjob.status_events import current_reason, events_between
 from fedcore.cli.fedjob.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.views.live_state import LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
 from support.fedjob_objects import NOW, VALID, ago, event, job, last_exit, later, running, snapshot, unschedulable, up, waiting
 
 ROUNDS = [{"round": number, "seconds": "1.5", "accepted": 4, "required": 3, "late": 4 - number} for number in (3, 4)]

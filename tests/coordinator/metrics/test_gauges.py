@@ -26,7 +26,7 @@ from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.messages import Hello, TaskKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
-from fedcore.report.run_directory import read_events
+from fedcore.reporting.run_directory import read_events
 from fedcore.spec import Spec
 from support.events import make_event
 from support.scraped import Scrape

@@ -13,9 +13,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 from safetensors.numpy import save
 
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.metrics import pushgateway
-from fedcore.process.options import InvalidOptionsError
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 from support.programs import program
 from support.scraped import Scrape, scrape_until

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
 from fedcore.coordinator.server.transfers import MAX_CACHED_BYTES, ModelCache
-from fedcore.tensors.validation import LONG_PIECE_BYTES
 
 SIZE = 2 * LONG_PIECE_BYTES + 1000
 

@@ -10,11 +10,11 @@ import pytest
 import xxhash
 from safetensors.numpy import save
 
+from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore.aggregation.tensors.model_file import StoredFile
+from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
-from fedcore.files.checksums import dump_checked, load_checked
-from fedcore.tensors.model_file import StoredFile
-from fedcore.tensors.validation import PIECE_BYTES
 
 SPARE = "spare.tmp"
 

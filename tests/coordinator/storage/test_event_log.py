@@ -12,8 +12,8 @@ import pytest
 
 from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.run_directory import read_events
-from fedcore.report.tables import ROUND_COLUMNS, UPDATE_COLUMNS, Tables
+from fedcore.reporting.run_directory import read_events
+from fedcore.reporting.tables import ROUND_COLUMNS, UPDATE_COLUMNS, Tables
 from support.events import make_event
 
 UPDATE = {

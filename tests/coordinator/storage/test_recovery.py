@@ -12,9 +12,9 @@ from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage import event_log
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.protocol.run_files import EVENTS
-from fedcore.report.run_directory import RunMismatchError, read_events, reopen_run
-from fedcore.report.run_state import RunState
-from fedcore.report.summary import describe_caveats, summarize
+from fedcore.reporting.run_directory import RunMismatchError, read_events, reopen_run
+from fedcore.reporting.run_state import RunState
+from fedcore.reporting.summary import describe_caveats, summarize
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand

@@ -5,10 +5,10 @@ import os
 
 import pytest
 
+from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.storage.spool import MEMORY_BYTES, IncomingUpload, PendingUploads, Spool, SpoolMemory
 from fedcore.protocol.reasons import Rejection
-from fedcore.tensors.validation import Rejected
 
 FILE_BYTES = MEMORY_BYTES + 1
 """A body that does not fit into memory."""

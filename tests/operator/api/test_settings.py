@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.process.options import InvalidOptionsError
+from fedcore._util.process.options import InvalidOptionsError
 from fedcore_operator.api.settings import OperatorSettings
 
 REQUIRED = {"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_COORDINATOR_IMAGE": "c:1", "FEDCORE_WORKER_IMAGE": "w:1"}

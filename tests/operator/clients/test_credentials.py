@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
-from fedcore.auth.certificates import Pair, authority, check_pair
+from fedcore.protocol.auth.certificates import Pair, authority, check_pair
 from fedcore_operator.clients.credentials import OperatorCredentials, open_credentials, reload_credentials
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.errors import CredentialsError

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from fedcore.process.metrics import Kind
+from fedcore._util.process.metrics import Kind
 from fedcore_operator.metrics import catalogue as metrics
 from fedcore_operator.metrics.counters import OperatorCounters
 from fedcore_operator.metrics.exposition import StateCollector, metrics_handler

@@ -1,6 +1,6 @@
 """Secrets of a job."""
 
-from fedcore.auth.tokens import make_token
+from fedcore.protocol.auth.tokens import make_token
 from fedcore_operator.resources.secrets import certificate_names, join_secret, key_secret, tls_secret
 from support.operator_objects import make_job
 

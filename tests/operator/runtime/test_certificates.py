@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedcore.auth.certificates import Pair, authority
+from fedcore.client.transport.errors import TransientError
+from fedcore.client.transport.http import HttpClient
+from fedcore.protocol.auth.certificates import Pair, authority
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.transport.errors import TransientError
-from fedcore.transport.http import HttpClient
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from fedcore_operator.clients.credentials import OperatorCredentials

@@ -12,10 +12,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from aiohttp import web
 
-from fedcore.auth.keys import Challenger, check_challenge, create_site_key, prove, public_text, read_site_key
+from fedcore.client.transport.http import HttpClient
+from fedcore.protocol.auth.keys import Challenger, check_challenge, create_site_key, prove, public_text, read_site_key
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.sites.offers import read_offers
-from fedcore.transport.http import HttpClient
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.runtime.hub import Hub
 

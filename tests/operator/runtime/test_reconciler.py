@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import CollectorRegistry
 
-from fedcore.auth.certificates import authority
+from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.conditions import ConditionType, condition, is_finished
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import ATTEMPT_LABEL, ROLE_LABEL

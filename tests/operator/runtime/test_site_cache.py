@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.auth.keys import coordinator_key, public_text
+from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.clients.kubernetes_api import ApiResponse

@@ -1,0 +1,108 @@
+"""Prepare the fork server of `multiprocessing`, and run a command in one of its forks.
+
+Only the fork server imports this module: the import changes the process. It is the server's only preloaded module, and imports the others.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import io
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import warnings
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from setproctitle import setproctitle
+
+from fedcore._util.process.launcher import PRELOAD, importing
+
+if TYPE_CHECKING:
+    from fedcore._util.process.launcher import Command
+
+SIGNALS = {"torch": signal.SIGUSR1, "torchvision": signal.SIGUSR2}
+"""Libraries that the server imports on a signal. Whether a task needs them is known only after the server has started."""
+_MODULES: dict[int, tuple[str, ...]] = {SIGNALS["torch"]: ("torch", "torch._dynamo"), SIGNALS["torchvision"]: ("torchvision",)}
+"""PyTorch imports its second module for the first optimizer."""
+GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+"""Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an import may query it."""
+_failed: list[str] = []
+
+
+def shareable() -> list[str]:
+    """Return the libraries that the server could still import."""
+    return [] if any(Path(device).exists() for device in GPU_DEVICES) else [name for name in SIGNALS if name not in sys.modules]
+
+
+def run(command: Command, path: list[str], own: set[str]) -> None:
+    """Run a command as a new interpreter would.
+
+    Parameters
+    ----------
+    command : Command
+    path : list of str
+        Value for ``sys.path``.
+    own : set of str
+        Names of the user's modules. If the server has imported one of these names, this fork turns into a new interpreter.
+    """
+    os.setpgid(0, 0)
+    with Path(os.devnull).open("rb") as nothing, command.output.open("ab") as output:
+        for number, file in enumerate((nothing, output, output)):
+            os.dup2(file.fileno(), number)
+    for number in SIGNALS.values():
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    environment = {**command.environment, **{name: str(number) for name, number in command.descriptors.items()}}
+    if _failed or not own.isdisjoint(sys.modules):
+        for descriptor in command.descriptors.values():
+            os.set_inheritable(descriptor, True)
+        os.execve(sys.executable, command.argv, environment)  # noqa: S606 - no shell is needed
+
+    sys.argv, sys.path = ["fedcore", *command.arguments], path
+    setproctitle(" ".join(sys.argv))  # first, because it locates its memory by the first environment variable
+    os.environ.clear()
+    os.environ.update(environment)
+    multiprocessing.set_start_method(None, force=True)  # the platform's default, for a task's data loaders
+    atexit.unregister(os._exit)
+    try:
+        importlib.import_module(command.module).main()
+    finally:
+        _shut_down()
+
+
+def _shut_down() -> None:
+    """Do what a task may expect at exit. `multiprocessing` skips it, or does it in another order, depending on the Python version."""
+    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
+    atexit._run_exitfuncs()  # noqa: SLF001
+    for file in gc.get_objects():
+        if issubclass(type(file), io.IOBase):
+            with suppress(OSError, ValueError):
+                file.flush()
+
+
+def _preload(*modules: str) -> None:
+    """Import modules. After a failure, forks turn into new interpreters, which report it themselves."""
+    for module in modules:
+        try:
+            with importing():
+                importlib.import_module(module)
+        except Exception:  # noqa: BLE001 - a broken installation can raise anything
+            _failed.append(module)
+
+
+# The server reports the exit codes of its forks, so it must outlive them. It exits when they and the launcher are gone.
+os.setpgid(0, 0)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+# It has nothing to save. Finalizing PyTorch is slow, and Triton would report frozen objects as leaks (findings/triton-frozen-leaks.sh).
+atexit.register(os._exit, 0)
+# multiprocessing runs the launcher's main module again in each fork, and runpy warns if that module is among the preloaded ones.
+warnings.filterwarnings("ignore", r".* found in sys\.modules after import of package", RuntimeWarning, "runpy")
+for _number in SIGNALS.values():
+    signal.signal(_number, lambda number, _: _preload(*_MODULES[number]))
+_preload(*os.environ.pop(PRELOAD, "").split())

@@ -1,0 +1,195 @@
+"""The files of a round: the global model, the updates, and the new global model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, TypeAlias
+
+import numpy as np
+
+from fedcore.aggregation.tensors.dtypes import dtype_of
+from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError, UpdateRefusedError
+from fedcore.aggregation.tensors.safetensors_header import Layout
+from fedcore.aggregation.tensors.validation import Checked, ReadAt, read_exactly
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fedcore.aggregation.tensors.dtypes import Raw
+
+
+Write: TypeAlias = "Callable[[memoryview], None]"
+"""Writes the next bytes of a file. The buffer is reused after the call returns."""
+
+
+_PIECE_VALUES = 2**18
+
+
+def memory_reader(body: memoryview) -> ReadAt:
+    """Return a `ReadAt` for a file in memory."""
+
+    def read_at(offset: int, buffer: memoryview) -> int:
+        piece = body[offset : offset + len(buffer)]
+        buffer[: len(piece)] = piece
+        return len(piece)
+
+    return read_at
+
+
+@dataclass(frozen=True)
+class StoredFile:
+    """A checked safetensors file.
+
+    Attributes
+    ----------
+    checked : Checked
+        Its tensors.
+    readinto_at : callable
+        Reads its bytes, see `ReadAt`.
+    memory : memoryview or None
+        All its bytes, if they are in memory.
+    """
+
+    checked: Checked
+    readinto_at: ReadAt
+    memory: memoryview | None = field(default=None, kw_only=True)
+
+    def read(self, index: int, start: int, buffer: memoryview) -> None:
+        """Fill ``buffer`` with the bytes of the tensor at ``index``, beginning at its byte ``start``.
+
+        Raises
+        ------
+        EOFError
+            The file is shorter than its header says.
+        """
+        read_exactly(self.readinto_at, self._offset(index) + start, buffer)
+
+    def values(self, index: int, start: int, buffer: Raw) -> Raw:
+        """Return as many values as ``buffer`` holds, beginning at byte ``start`` of the tensor at ``index``.
+
+        They are read into ``buffer``, or returned as a view of `memory`. Either way, the result has the shape (n,) and unsigned dtype of
+        ``buffer``.
+
+        Raises
+        ------
+        EOFError
+            The file is shorter than its header says.
+        """
+        if self.memory is None:
+            self.read(index, start, buffer.view(np.uint8).data)
+            return buffer
+        return np.frombuffer(self.memory, buffer.dtype, buffer.size, self._offset(index) + start)
+
+    def _offset(self, index: int) -> int:
+        layout = self.checked.layout
+        return layout.header_bytes + layout.tensors[index].offset
+
+
+@dataclass(frozen=True)
+class BaseVersion(StoredFile):
+    """The global model from which a round's workers train."""
+
+    @property
+    def layout(self) -> Layout:
+        """The tensors of the model."""
+        return self.checked.layout
+
+
+@dataclass(frozen=True)
+class UpdateFile(StoredFile):
+    """An accepted update.
+
+    Attributes
+    ----------
+    worker : str
+        Name of its worker, for messages.
+    samples : int
+        Weight of the update, 1 to 2**29 - 1.
+    index : int
+        Index of its worker. An algorithm that needs an order sorts by it, not by arrival.
+    """
+
+    worker: str
+    samples: int
+    index: int
+
+    def check_layout(self, base: Layout) -> None:
+        """Raise `UpdateRefusedError` if the tensors do not match the global model; see `Layout.differs_from`."""
+        if problem := self.checked.layout.differs_from(base):
+            raise UpdateRefusedError(f"update of {self.worker}: {problem}")
+
+
+@dataclass(frozen=True)
+class PartialSum(UpdateFile):
+    """The exact sum of several updates, see `fedcore.aggregation.partial_sum`. Its own ``samples`` and ``index`` are not used."""
+
+
+class VersionWriter:
+    """Writes a global model: the header, then the values piece by piece.
+
+    It also computes the `Checked` result that validating the file would give, so the file need not be read again.
+
+    Parameters
+    ----------
+    layout : Layout
+        The tensors, which are written in the same order.
+    write : callable
+        See `Write`.
+
+    Raises
+    ------
+    InvalidResultError
+        The header would be too long; nothing was written.
+    """
+
+    def __init__(self, layout: Layout, write: Write) -> None:
+        self._write = write
+        header = layout.encode()
+        try:
+            self.layout = Layout.from_header(header)
+        except InvalidHeaderError as error:
+            raise InvalidResultError(f"the new global model cannot be stored: {error}") from error
+        self._dtypes = [dtype_of(tensor) for tensor in self.layout.tensors]
+        self._exponents = tuple(dtype.exponents(tensor.values) for dtype, tensor in zip(self._dtypes, self.layout.tensors, strict=True))
+        self._index, self._start = 0, 0
+        write(memoryview(header))
+
+    def append(self, index: int, raw: Raw) -> None:
+        """Write the next values of the tensor at ``index``, given as unsigned integer bits of shape (n,).
+
+        Tensors and their values must be written in order.
+        """
+        self._start = self._start if index == self._index else 0
+        self._dtypes[index].include(raw, self._start, self._exponents[index])
+        self._index, self._start = index, self._start + raw.size
+        self._write(raw.view(np.uint8).data)
+
+    def finish(self) -> Checked:
+        """Return the result that validating the file would give."""
+        return Checked(self.layout, self._exponents)
+
+
+_HALF_PRECISION = frozenset({"F16", "BF16"})
+
+
+def has_half_precision(layout: Layout) -> bool:
+    """Return whether a tensor is float16 or bfloat16."""
+    return any(tensor.dtype in _HALF_PRECISION for tensor in layout.tensors)
+
+
+def write_widened(source: StoredFile, write: Write) -> Checked:
+    """Copy a model with its half-precision tensors as float32, and return the result that validating the copy would give."""
+    layout = source.checked.layout
+    tensors = [replace(tensor, dtype="F32") if tensor.dtype in _HALF_PRECISION else tensor for tensor in layout.tensors]
+    writer = VersionWriter(layout.replaced(tensors), write)
+    for index, (old, new) in enumerate(zip(layout.tensors, tensors, strict=True)):
+        dtype, wide = dtype_of(old), dtype_of(new)
+        for start in range(0, old.values, _PIECE_VALUES):
+            raw = np.empty(min(_PIECE_VALUES, old.values - start), dtype.unsigned)
+            raw = source.values(index, start * dtype.size, raw)
+            if old.dtype != new.dtype:
+                values = dtype.doubles(raw)[0]
+                raw = np.empty(values.size, wide.unsigned)
+                wide.store(values, raw)
+            writer.append(index, raw)
+    return writer.finish()

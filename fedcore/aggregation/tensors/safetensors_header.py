@@ -1,0 +1,295 @@
+"""Parse and write the header of a safetensors file: names, dtypes, shapes and positions of its tensors.
+
+A file starts with the length of the header (8 bytes, little-endian) and the header as JSON; the bytes of the tensors follow without gaps.
+The header comes from an untrusted sender, so it is parsed strictly, and errors name the tensor. The ``safetensors`` library is not used,
+because it needs the complete file in memory.
+
+References
+----------
+https://github.com/huggingface/safetensors#format
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import ml_dtypes
+import numpy as np
+
+from fedcore.aggregation.tensors.errors import InvalidHeaderError
+from fedcore.aggregation.tensors.roles import ROLES_KEY, Roles, TensorRole, dump_roles, parse_roles
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+
+PREFIX_BYTES = 8
+MAX_HEADER_BYTES = 16 * 2**20
+"""Maximum header size, including the 8-byte length prefix. The format allows 100 MB; this is enough for about 150,000 tensors."""
+MAX_RANK = 64
+MAX_EXTENT = 2**48
+"""Largest dimension and offset: larger than any model, and small enough to keep the arithmetic on a malicious header cheap."""
+NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
+    "BOOL": np.dtype("?"),
+    **{f"U{8 * size}": np.dtype(f"<u{size}") for size in (1, 2, 4, 8)},
+    **{f"I{8 * size}": np.dtype(f"<i{size}") for size in (1, 2, 4, 8)},
+    **{f"F{8 * size}": np.dtype(f"<f{size}") for size in (2, 4, 8)},
+    "BF16": np.dtype(ml_dtypes.bfloat16),
+    "C64": np.dtype("<c8"),
+    "F8_E4M3": np.dtype(ml_dtypes.float8_e4m3fn),
+    "F8_E4M3FNUZ": np.dtype(ml_dtypes.float8_e4m3fnuz),
+    "F8_E5M2": np.dtype(ml_dtypes.float8_e5m2),
+    "F8_E5M2FNUZ": np.dtype(ml_dtypes.float8_e5m2fnuz),
+    "F8_E8M0": np.dtype(ml_dtypes.float8_e8m0fnu),
+    "F6_E2M3": np.dtype(ml_dtypes.float6_e2m3fn),
+    "F6_E3M2": np.dtype(ml_dtypes.float6_e3m2fn),
+    "F4": np.dtype(ml_dtypes.float4_e2m1fn),
+}
+"""All dtypes of the format. Those that cannot be averaged are refused later, with a better message (`dtypes`)."""
+DTYPE_BITS = {code: 8 if code == "BOOL" else int(re.findall("[0-9]+", code)[0]) for code in NUMPY_DTYPES}
+"""Bits per value in a file. The format packs values of fewer than 8 bits, whereas numpy pads them to a byte."""
+_MEMBERS = {"dtype", "shape", "data_offsets"}
+_METADATA = "__metadata__"
+
+
+@dataclass(frozen=True, slots=True)
+class Tensor:
+    """One tensor of a file; its bytes start ``offset`` bytes after the header."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    offset: int
+    nbytes: int
+
+    @property
+    def values(self) -> int:
+        """Number of values; 1 for a scalar."""
+        return math.prod(self.shape)
+
+    def __str__(self) -> str:
+        return f"{self.dtype} {list(self.shape)}"
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The tensors of a file, in the order of their bytes, which may differ from the order in the JSON.
+
+    Attributes
+    ----------
+    tensors : tuple of Tensor
+    header_bytes : int
+        Length of the file's header, including the 8 bytes of its length; a tensor starts at byte ``header_bytes + offset``.
+    data_bytes : int
+        Length of all tensors together.
+    roles : mapping or None
+        See `fedcore.aggregation.tensors.roles`; None if the file does not say.
+    names : tuple of str
+        Tensor names in the order of the JSON header, which is the order in which the task created them.
+    """
+
+    tensors: tuple[Tensor, ...]
+    header_bytes: int
+    data_bytes: int
+    roles: Roles | None = None
+    names: tuple[str, ...] = ()
+
+    @classmethod
+    def from_header(cls, header: bytes | bytearray | memoryview) -> Layout:
+        """Parse a header: the first `header_size` bytes of a file.
+
+        Raises
+        ------
+        InvalidHeaderError
+            It is not a valid header, or there are gaps between the tensors.
+        """
+        return cls._parse(bytes(header))
+
+    @classmethod
+    @lru_cache(maxsize=2)  # all workers send the global model's header
+    def _parse(cls, raw: bytes) -> Layout:
+        expected = header_size(raw) if len(raw) >= PREFIX_BYTES else PREFIX_BYTES
+        if len(raw) != expected:
+            raise InvalidHeaderError(f"header length mismatch: got {len(raw)} bytes, expected {expected}")
+        entries = _load(raw[PREFIX_BYTES:])
+        roles = _roles(entries.pop(_METADATA, None), entries)
+        # Empty tensors have the same offset as the next one: they come before it, in the order of the header.
+        tensors = sorted((_tensor(name, entry) for name, entry in entries.items()), key=lambda tensor: (tensor.offset, tensor.nbytes))
+        end = 0
+        for tensor in tensors:
+            if tensor.offset != end:
+                raise InvalidHeaderError(f"tensor {_quote(tensor.name)} starts at byte {tensor.offset}, expected {end}")
+            end += tensor.nbytes
+        return cls(tuple(tensors), len(raw), end, roles, tuple(entries))
+
+    def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
+        """Return the layout of a new file with the same roles and these tensors, in this byte order; offsets and lengths are set.
+
+        ``names`` is the order of the header, by default the current one. Unknown names are ignored, and unlisted tensors come last.
+        """
+        placed, end = [], 0
+        for tensor in tensors:
+            placed.append(replace(tensor, offset=end, nbytes=tensor.values * DTYPE_BITS[tensor.dtype] // 8))
+            end += placed[-1].nbytes
+        present = dict.fromkeys(tensor.name for tensor in placed)
+        listed = dict.fromkeys(name for name in (self.names if names is None else names) if name in present)
+        layout = Layout(tuple(placed), 0, end, self.roles, tuple(listed | present))
+        return replace(layout, header_bytes=len(layout.encode()))
+
+    @cached_property
+    def indices(self) -> dict[str, int]:
+        """Index of each tensor in ``tensors``, by name."""
+        return {tensor.name: index for index, tensor in enumerate(self.tensors)}
+
+    def tensor(self, name: str) -> Tensor:
+        """Return the tensor with this name."""
+        return self.tensors[self.indices[name]]
+
+    def role(self, name: str) -> TensorRole:
+        """Return the role of a tensor."""
+        return (self.roles or {}).get(name, TensorRole.TRAINED)
+
+    def is_summed(self, tensor: Tensor) -> bool:
+        """Return whether a tensor is added up without weights, instead of averaged."""
+        return self.role(tensor.name) is TensorRole.SUM
+
+    @property
+    def file_bytes(self) -> int:
+        """Length of the file."""
+        return self.header_bytes + self.data_bytes
+
+    def encode(self, metadata: Mapping[str, str] | None = None) -> bytes:
+        """Return the header of a file with these tensors, their order and their roles, padded to a multiple of 8 bytes.
+
+        ``metadata`` has more entries for ``__metadata__``.
+        """
+        metadata = {**({} if self.roles is None else {ROLES_KEY: dump_roles(self.roles)}), **(metadata or {})}
+        entries: dict[str, Any] = {_METADATA: metadata} if metadata else {}
+        entries |= {
+            tensor.name: {
+                "dtype": tensor.dtype,
+                "shape": list(tensor.shape),
+                "data_offsets": [tensor.offset, tensor.offset + tensor.nbytes],
+            }
+            for tensor in map(self.tensor, self.names)
+        }
+        text = json.dumps(entries, ensure_ascii=False, separators=(",", ":")).encode()
+        text += b" " * (-len(text) % 8)
+        return len(text).to_bytes(PREFIX_BYTES, "little") + text
+
+    def differs_from(self, base: Layout, *, any_length: bool = False) -> str | None:
+        """Return the first difference in names, dtypes or shapes, or None. The order of the tensors does not matter.
+
+        With ``any_length``, the length of the first axis is ignored too.
+        """
+        if self.tensors == base.tensors:
+            return None
+        for tensor in base.tensors:
+            if tensor.name not in self.indices:
+                return f"tensor {_quote(tensor.name)} is missing"
+            own = self.tensor(tensor.name)
+            wanted = replace(tensor, shape=own.shape[:1] + tensor.shape[1:]) if any_length and own.shape and tensor.shape else tensor
+            if (own.dtype, own.shape) != (wanted.dtype, wanted.shape):
+                but = ", with any length of the first axis" if any_length else ""
+                return f"tensor {_quote(tensor.name)} is {_shorten(str(own))}, expected {_shorten(str(tensor))} as in the global model{but}"
+        for tensor in self.tensors:
+            if tensor.name not in base.indices:
+                return f"tensor {_quote(tensor.name)} is not in the global model"
+        return None
+
+
+def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_HEADER_BYTES) -> int:
+    """Return the length of a file's header from its first 8 bytes, which are included in the length.
+
+    Raises
+    ------
+    InvalidHeaderError
+        It is longer than ``limit_bytes``. Most likely this is not a safetensors file.
+    """
+    size = PREFIX_BYTES + int.from_bytes(prefix[:PREFIX_BYTES], "little")
+    if size > limit_bytes:
+        raise InvalidHeaderError(f"the header would have {size} bytes, more than {limit_bytes}; is this a safetensors file?")
+    return size
+
+
+def _load(text: bytes) -> dict[str, Any]:
+    if not text.startswith(b"{"):
+        raise InvalidHeaderError("the header is not a JSON object")
+    try:
+        entries = json.loads(text.decode("utf-8"), object_pairs_hook=_unique, parse_constant=_refuse_constant)
+    except UnicodeDecodeError as error:
+        raise InvalidHeaderError(f"the header is not UTF-8: {error.reason} at byte {error.start}") from error
+    except RecursionError:
+        raise InvalidHeaderError("the header is nested too deeply") from None
+    except ValueError as error:  # includes JSONDecodeError, and integers with too many digits
+        raise error if isinstance(error, InvalidHeaderError) else InvalidHeaderError(f"the header is not JSON: {error}") from None
+    return dict(entries)
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    entries = dict(pairs)
+    if len(entries) != len(pairs):
+        seen: set[str] = set()
+        for name, _ in pairs:
+            if name in seen:
+                raise InvalidHeaderError(f"{_quote(name)} appears twice")
+            seen.add(name)
+    return entries
+
+
+def _refuse_constant(text: str) -> NoReturn:
+    raise InvalidHeaderError(f"the header is not JSON: {text}")
+
+
+def _roles(metadata: Any, tensors: Collection[str]) -> Roles | None:
+    if metadata is None:  # MLX writes null for files without metadata
+        return None
+    if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
+        raise InvalidHeaderError("__metadata__ must map strings to strings")
+    if ROLES_KEY not in metadata:
+        return None
+    try:
+        return parse_roles(metadata[ROLES_KEY], tensors)
+    except (ValueError, RecursionError) as error:
+        raise InvalidHeaderError(f"{ROLES_KEY} in __metadata__ cannot be used: {_shorten(str(error))}") from None
+
+
+def _tensor(name: str, entry: Any) -> Tensor:
+    label = f"tensor {_quote(name)}"
+    try:
+        name.encode()
+    except UnicodeEncodeError:
+        raise InvalidHeaderError(f"{label}: the name is not UTF-8") from None
+    if not isinstance(entry, dict) or entry.keys() != _MEMBERS:
+        raise InvalidHeaderError(f"{label} must have the members dtype, shape and data_offsets, and no others")
+    dtype, shape, offsets = entry["dtype"], entry["shape"], entry["data_offsets"]
+    if not isinstance(dtype, str) or dtype not in DTYPE_BITS:
+        raise InvalidHeaderError(f"{label} has an unknown dtype {_shorten(repr(dtype))}")
+    if not _integers(shape) or len(shape) > MAX_RANK:
+        raise InvalidHeaderError(f"{label} has an invalid shape {_shorten(repr(shape))}; expected a list of up to {MAX_RANK} sizes")
+    if not _integers(offsets) or len(offsets) != 2 or offsets[0] > offsets[1]:
+        raise InvalidHeaderError(f"{label} has invalid data_offsets {_shorten(repr(offsets))}; expected [start, end]")
+    bits = math.prod(shape) * DTYPE_BITS[dtype]
+    nbytes = offsets[1] - offsets[0]
+    if bits != nbytes * 8:
+        needed = _shorten(str(-(-bits // 8)))
+        raise InvalidHeaderError(f"{label} has {nbytes} bytes, expected {needed} for dtype {dtype} and shape {_shorten(repr(shape))}")
+    return Tensor(name, dtype, tuple(shape), offsets[0], nbytes)
+
+
+def _integers(values: Any) -> bool:
+    return isinstance(values, list) and all(type(value) is int and 0 <= value < MAX_EXTENT for value in values)
+
+
+def _quote(name: str) -> str:
+    return _shorten(repr(name))
+
+
+def _shorten(text: str) -> str:
+    """Truncate untrusted text, which may be megabytes long, for logs and CSV files."""
+    return text if len(text) <= 120 else f"{text[:100]}...{text[-10:]}"

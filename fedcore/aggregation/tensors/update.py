@@ -1,0 +1,72 @@
+"""One client's update in memory, as transforms and codecs see it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of, view_values
+from fedcore.aggregation.tensors.roles import TensorRole
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from numpy.typing import NDArray
+
+    from fedcore.aggregation.tensors.dtypes import Raw
+    from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
+
+CHUNK_VALUES = 2**16
+"""Values to process at once, so that the temporary arrays fit into the cache."""
+
+
+class ModelBytes(NamedTuple):
+    """A complete safetensors file in memory, with its parsed header."""
+
+    layout: Layout
+    body: memoryview
+
+    def view(self, tensor: Tensor, start: int, count: int) -> Raw:
+        """Return a view of a tensor's values from flat index ``start``, as unsigned integer bits of shape (count,)."""
+        return view_values(self.layout, self.body, tensor, start, count)
+
+
+@dataclass(slots=True)
+class Update:
+    """The weights that a client has trained, and their context.
+
+    Attributes
+    ----------
+    weights : ModelBytes
+        The trained model. A transform may change it in place.
+    base : ModelBytes
+        The global model of the round in which the update counts. Read only.
+    samples : int
+        Weight of the update in the mean.
+    trained_from : ModelBytes or None
+        For a late update: the earlier global model that it was trained from.
+    max_samples : int or None
+        The round's cap on ``samples``, if it has one.
+    state : dict of ndarray
+        On the client: arrays that transforms and codecs carry from round to round. Changes are kept only if the update counts.
+    """
+
+    weights: ModelBytes
+    base: ModelBytes
+    samples: int
+    trained_from: ModelBytes | None = None
+    max_samples: int | None = None
+    state: dict[str, NDArray[Any]] = field(default_factory=dict)
+
+
+def is_trained(layout: Layout, tensor: Tensor) -> bool:
+    """Return whether a tensor is part of an update's delta: it holds floats, and is neither a statistic nor a constant."""
+    return dtype_of(tensor).kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED
+
+
+def trained_chunks(layout: Layout, size: int = CHUNK_VALUES) -> Iterator[tuple[Tensor, int, int]]:
+    """Yield tensor, first flat index and number of values for chunks of up to ``size`` values that cover all trained tensors."""
+    for tensor in layout.tensors:
+        if is_trained(layout, tensor):
+            for start in range(0, tensor.values, size):
+                yield tensor, start, min(size, tensor.values - start)

@@ -1,0 +1,634 @@
+"""Requests to the coordinator: XML-RPC calls, downloads and uploads of weights. One attempt each; `fedcore.worker.session` retries.
+
+Each thread has its own connection, which is kept alive. `http.client` sets ``TCP_NODELAY`` and does not ask for compression.
+
+The coordinator may respond before an upload is complete, for example because its round has closed. The rest is then not sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import io
+import re
+import select
+import socket
+import ssl
+import threading
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from pydantic import ValidationError
+
+from fedcore._util.files.fingerprint import Fingerprint, fingerprint
+from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
+from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
+from fedcore.client.transport.observer import Observer
+from fedcore.client.transport.proxy import Proxy, find_proxy
+from fedcore.protocol.errors import InvalidXmlError
+from fedcore.protocol.messages import (
+    DIGEST_HEADER,
+    LENGTH_HEADER,
+    MAX_ANSWER_BYTES,
+    OFFSET_HEADER,
+    RPC_PATH,
+    SLOWEST_BYTES_PER_SECOND,
+    Base,
+    UploadReply,
+    uploads_path,
+)
+from fedcore.protocol.xmlrpc import encode_call, parse_response
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+    from _typeshed import WriteableBuffer
+
+
+_ANSWER_SECONDS = 30.0
+"""Response timeout, in addition to the time that a long poll may take."""
+_TRANSFER_SECONDS = 60.0
+"""Idle timeout during a download or upload."""
+_TRANSIENT_STATUSES = {
+    HTTPStatus.REQUEST_TIMEOUT,
+    HTTPStatus.TOO_EARLY,
+    HTTPStatus.TOO_MANY_REQUESTS,
+    HTTPStatus.INTERNAL_SERVER_ERROR,
+    HTTPStatus.BAD_GATEWAY,
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    HTTPStatus.GATEWAY_TIMEOUT,
+}
+_UPLOAD_STATUSES = {HTTPStatus.CREATED, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY}
+"""HTTP statuses with which the coordinator reports its decision on an upload."""
+_PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
+"""OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
+_CLOSED_BY_PEER = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+"""Errors raised by reads and writes after the peer has closed the connection."""
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_USUAL_HEAD = re.compile(rb"HTTP/1\.1 (20[01]) (OK|Created)\r\nContent-Type: [a-z/-]+\r\nContent-Length: ([0-9]{1,18})\r\n\r\n")
+_GROWTH_BYTES = 16 * 2**20
+_CONNECT_SECONDS = 10.0
+_TLS_RECORD_BYTES = 16 * 1024
+
+_CERTIFICATE_PROBLEMS = {
+    9: "is not valid yet",
+    10: "has expired",
+    62: "is not valid for this host name",
+    64: "is not valid for this IP address",
+}
+"""Descriptions of certificate problems by OpenSSL's error code (``x509_vfy.h``). The ssl module has no names for these codes."""
+
+
+@dataclass(slots=True)
+class Download:
+    """A download in progress. A retry resumes after the ``received`` bytes."""
+
+    size: int
+    """Length of the file, as the coordinator announces it."""
+    buffer: bytearray
+    """Grows as data arrives, unless it was preallocated with the file's size."""
+    received: int = 0
+
+    def take(self, response: http.client.HTTPResponse) -> int:
+        """Read the next bytes; return their number."""
+        if self.received == len(self.buffer):
+            self.buffer += bytes(min(self.size - self.received, max(_GROWTH_BYTES, self.received // 8)))
+        with memoryview(self.buffer) as view:
+            count = response.readinto(view[self.received : self.received + LONG_PIECE_BYTES])
+        self.received += count
+        return count
+
+
+@dataclass(slots=True)
+class _OutgoingBody:
+    """The body of a request, and how much of it has been written to the socket."""
+
+    content: memoryview
+    sent: int = 0
+
+
+class HttpClient:
+    """Connections to one coordinator, for use from several threads.
+
+    Parameters
+    ----------
+    url : str
+        Address of the coordinator, http or https; may have a path prefix, for a proxy.
+    ca_file : Path, optional
+        Certificates to trust instead of the system's.
+    observer : Observer, optional
+        Receives the number of weight bytes transferred.
+    """
+
+    def __init__(self, url: str, ca_file: Path | None = None, observer: Observer | None = None) -> None:
+        self._observer = observer or Observer()
+        self._url = urlsplit(url)
+        self._proxy = find_proxy(url)
+        self._trust = _TrustStore(ca_file) if self._url.scheme == "https" else None
+        self._local = threading.local()
+        self._lock = threading.Lock()
+        self._connections: list[http.client.HTTPConnection] = []
+        self._closed = ""
+        self._interruptible: http.client.HTTPConnection | None = None
+        self._interrupted = False
+
+    def load_certificates(self) -> None:
+        """Load the trusted certificates now, so that a bad ``--ca-file`` is detected at startup.
+
+        Raises
+        ------
+        CaFileError
+            They cannot be read.
+        """
+        if self._trust is not None:
+            self._trust.context()
+
+    def call(
+        self,
+        method: str,
+        params: tuple[Any, ...],
+        *,
+        wait_seconds: float = 0.0,
+        answer_seconds: float = _ANSWER_SECONDS,
+        interruptible: bool = False,
+    ) -> Any:
+        """Make an XML-RPC call and return its result.
+
+        Parameters
+        ----------
+        method, params
+            The method and its parameters.
+        wait_seconds : float
+            How long the coordinator may delay the response, for a long poll.
+        answer_seconds : float
+            Additional time to wait for the response.
+        interruptible : bool
+            Whether `interrupt` cancels the call.
+
+        Raises
+        ------
+        RpcFaultError
+            The coordinator refused the call.
+        TransientError, HttpStatusError
+            There was no XML-RPC response.
+        """
+        body = encode_call(method, params)
+
+        def send(connection: http.client.HTTPConnection) -> None:
+            if interruptible:
+                self._allow_interrupt(connection)
+            connection.request("POST", self._path(RPC_PATH), body, {"Content-Type": "text/xml"})
+
+        try:
+            response = self._exchange(send, wait_seconds + answer_seconds)
+            answer = self._read(response)
+        finally:
+            if interruptible:
+                with self._lock:
+                    self._interruptible = None
+        if response.status != HTTPStatus.OK:
+            raise _status_error(response, answer)
+        try:
+            return parse_response(answer)
+        except InvalidXmlError as error:
+            raise HttpStatusError(response.status, f"the response is not XML-RPC: {error}", foreign=True) from error
+
+    def download(self, base: Base, session: str, into: Download) -> None:
+        """Download a global model; after an error ``into`` has the bytes received so far.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            The download is incomplete.
+        """
+        headers = {"Authorization": f"Bearer {session}"}
+        if into.received:
+            headers["Range"] = f"bytes={into.received}-"
+
+        def send(connection: http.client.HTTPConnection) -> None:
+            connection.request("GET", self._path(urlsplit(base.href).path), headers=headers)
+
+        response = self._exchange(send, _TRANSFER_SECONDS)
+        if response.status == HTTPStatus.OK:
+            into.received = 0
+        elif response.status != HTTPStatus.PARTIAL_CONTENT:
+            raise _status_error(response, self._read(response))
+        before = into.received
+        expected = into.size - before
+        if response.length != expected:
+            self.disconnect()
+            raise TransientError(f"download of weights: the response has {response.length} bytes instead of {expected}")
+        try:
+            while into.received < into.size and into.take(response):
+                pass
+            response.read()  # marks the response as done, so that the connection can be used again
+        except (OSError, http.client.HTTPException) as error:
+            self.disconnect()
+            raise TransientError(_describe(error), answered=True) from error
+        finally:
+            self._observer.transferred("received", into.received - before)
+        if into.received < into.size:
+            self.disconnect()
+            raise TransientError(f"download of weights: ended after {into.received} of {into.size} bytes", answered=True)
+
+    def upload(
+        self, round_number: int, base_id: str, body: memoryview, session: str, headers: Mapping[str, str] | None = None
+    ) -> UploadReply:
+        """Upload the weights of an update, and return the coordinator's reply, even if it rejects them.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            There was no such reply.
+        """
+        headers = {"Fedcore-Base": base_id, "Content-Type": "application/octet-stream", **(headers or {})}
+        reply = self._transfer("PUT", uploads_path(round_number), body, session, headers)
+        assert reply is not None
+        return reply
+
+    def upload_part(
+        self, round_number: int, base_id: str, body: memoryview, session: str, headers: Mapping[str, str], digest: str, part: range
+    ) -> UploadReply | None:
+        """Upload the bytes in ``part`` of a body with this digest. Return None if the coordinator has stored them and expects more.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            As for `upload`, or the coordinator expected another offset.
+        """
+        position = {OFFSET_HEADER: str(part.start), LENGTH_HEADER: str(body.nbytes)}
+        headers = {"Fedcore-Base": base_id, "Content-Type": "application/offset+octet-stream", **position, **headers}
+        path, pause_at = uploads_path(round_number, digest), part.stop if part.stop < body.nbytes else None
+        return self._transfer("PATCH", path, body[part.start : part.stop], session, headers, pause_at)
+
+    def upload_offset(self, round_number: int, session: str, digest: str) -> int:
+        """Return how many bytes of the body with this digest the coordinator has.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            The response has no offset.
+        """
+
+        def send(connection: http.client.HTTPConnection) -> None:
+            connection.request("HEAD", self._path(uploads_path(round_number, digest)), headers={"Authorization": f"Bearer {session}"})
+
+        response = self._exchange(send, _TRANSFER_SECONDS)
+        answer, offset = self._read(response), _offset_of(response)
+        if offset is None:
+            raise _status_error(response, answer)
+        return offset
+
+    def _transfer(
+        self, method: str, path: str, content: memoryview, session: str, headers: Mapping[str, str], pause_at: int | None = None
+    ) -> UploadReply | None:
+        """Send a request with weights, and return the reply. Return None if the coordinator confirms the offset ``pause_at``."""
+        resumable = DIGEST_HEADER in headers or OFFSET_HEADER in headers
+        body = _OutgoingBody(content)
+
+        def send(connection: http.client.HTTPConnection) -> None:
+            connection.putrequest(method, self._path(path))
+            for name, value in {"Authorization": f"Bearer {session}", "Content-Length": str(content.nbytes), **headers}.items():
+                connection.putheader(name, value)
+            connection.endheaders()
+            body.sent = 0
+            _send_body(connection, body)
+            # A proxy may have buffered the whole body and be forwarding it more slowly.
+            connection.sock.settimeout(_TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND)
+
+        try:
+            response = self._exchange(send, _TRANSFER_SECONDS, may_resend=lambda: not (resumable and body.sent))
+            answer = self._read(response)
+            if body.sent < content.nbytes:
+                self.disconnect()  # the server still expects the rest of the body
+            is_stored = pause_at is not None and (response.status, _offset_of(response)) == (HTTPStatus.NO_CONTENT, pause_at)
+            return None if is_stored else _upload_reply(response, answer)
+        except (TransientError, HttpStatusError) as error:
+            error.sent_bytes = body.sent
+            raise
+        finally:
+            self._observer.transferred("sent", body.sent)
+
+    def interrupt(self) -> None:
+        """Cancel another thread's interruptible call, and refuse further ones."""
+        with self._lock:
+            self._interrupted = True
+            if self._interruptible is not None and self._interruptible.sock is not None:
+                _break_off(self._interruptible)
+
+    def disconnect(self) -> None:
+        """Close this thread's connection; the next request opens it again."""
+        connection: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
+        if connection is not None:
+            connection.close()
+
+    def close(self, reason: str = "closed") -> None:
+        """Close this thread's connection, cancel the requests of other threads, and refuse further ones with this reason."""
+        self.disconnect()
+        with self._lock:
+            self._closed = reason
+            for connection in self._connections:
+                if connection.sock is not None:
+                    _break_off(connection)
+
+    def _exchange(
+        self, send: Callable[[http.client.HTTPConnection], None], timeout: float, may_resend: Callable[[], bool] = lambda: True
+    ) -> http.client.HTTPResponse:
+        """Send a request on this thread's connection, and return the response once its headers have arrived."""
+        try:
+            connection = self._connection()
+        except CaFileError as error:  # the file was readable at startup, so it is probably being replaced
+            raise TransientError(str(error)) from error
+        while True:
+            if self._closed:
+                raise TransientError(self._closed)
+            reused = connection.sock is not None
+            try:
+                if connection.sock is None:
+                    connection.connect()
+                connection.sock.settimeout(timeout)
+                send(connection)
+                return connection.getresponse()
+            except ssl.SSLCertVerificationError as error:
+                raise TransientError(self._distrust(error)) from error
+            except (OSError, http.client.HTTPException) as error:
+                connection.close()
+                # The coordinator may have closed the idle connection. That is not a failure, so resend on a new one.
+                if reused and isinstance(error, _CLOSED_BY_PEER) and not self._interrupted and may_resend():
+                    continue
+                through = f" (through the proxy {self._proxy})" if self._proxy else ""
+                raise TransientError(_describe(error) + through) from error
+            except TransientError:
+                connection.close()
+                raise
+
+    def _connection(self) -> http.client.HTTPConnection:
+        """Return this thread's connection. If it is closed and the certificates to trust have changed, replace it."""
+        before: http.client.HTTPConnection | None = getattr(self._local, "connection", None)
+        if before is not None and before.sock is not None:
+            return before
+        context = None if self._trust is None else self._trust.context()
+        if before is not None and context is self._local.context:
+            return before
+        connection = _open_connection(self._url.hostname or "", self._url.port, context, self._proxy)
+        self._local.connection, self._local.context = connection, context
+        with self._lock:
+            self._connections = [each for each in self._connections if each is not before] + [connection]
+        return connection
+
+    def _distrust(self, error: ssl.SSLCertVerificationError) -> str:
+        """Close this thread's connection, make the next one reload the certificates, and return why verification failed."""
+        self.disconnect()
+        assert self._trust is not None
+        self._trust.reload()
+        return self._trust.explain(error)
+
+    def _allow_interrupt(self, connection: http.client.HTTPConnection) -> None:
+        if connection.sock is None:
+            connection.connect()
+        with self._lock:
+            if self._interrupted:
+                raise TransientError("interrupted")
+            self._interruptible = connection
+
+    def _path(self, path: str) -> str:
+        return self._url.path.rstrip("/") + path
+
+    def _read(self, response: http.client.HTTPResponse) -> bytes:
+        try:
+            body = response.read(MAX_ANSWER_BYTES + 1)
+            if len(body) > MAX_ANSWER_BYTES:
+                self.disconnect()
+                raise HttpStatusError(response.status, f"the response is longer than {MAX_ANSWER_BYTES} bytes")
+            if response.length:  # `read` with a size does not complain
+                raise http.client.IncompleteRead(body, response.length)
+        except (OSError, http.client.HTTPException) as error:
+            self.disconnect()
+            raise TransientError(_describe(error)) from error
+        return body
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError) and error.reason in _PLAIN_TEXT_ANSWER:
+        return f"the port does not speak TLS; is the address http:// instead of https://? ({error.reason})"
+    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+
+
+def _parse_reply(body: bytes) -> UploadReply | None:
+    """Return the coordinator's reply outside of XML-RPC; None if the body is something else."""
+    try:
+        reply = UploadReply.from_body(body)
+    except ValidationError:
+        return None
+    return reply if reply.upload or reply.result else None
+
+
+def _offset_of(response: http.client.HTTPResponse) -> int | None:
+    text = response.headers.get(OFFSET_HEADER, "")
+    return int(text) if re.fullmatch("[0-9]{1,18}", text) else None
+
+
+def _upload_reply(response: http.client.HTTPResponse, body: bytes) -> UploadReply:
+    """Return the coordinator's decision on an upload, or raise the error for a response without one."""
+    if (offset := _offset_of(response)) is not None:
+        raise TransientError(f"the coordinator expects the upload to continue at byte {offset}", answered=True)
+    reply = _parse_reply(body)
+    if response.status not in _UPLOAD_STATUSES or reply is None:
+        raise _status_error(response, body)
+    return reply
+
+
+def _status_error(response: http.client.HTTPResponse, body: bytes) -> TransientError | HttpStatusError:
+    """Return the exception for an error status. A proxy that cannot reach the coordinator responds in its own format."""
+    foreign = _parse_reply(body) is None and b"<methodResponse>" not in body
+    if foreign:
+        text = f"{response.reason}, from {response.headers.get('Server', 'a proxy')} instead of the coordinator"
+    else:
+        text = " ".join(body[:200].decode("utf-8", "replace").split())
+    if response.status in _TRANSIENT_STATUSES:
+        after = response.headers.get("Retry-After", "")
+        retry_after_seconds = min(float(after), 60.0) if after.isdecimal() else 0.0
+        return TransientError(f"HTTP {response.status}: {text}", answered=not foreign, retry_after_seconds=retry_after_seconds)
+    return HttpStatusError(response.status, text, foreign=foreign)
+
+
+class _TrustStore:
+    """The certificates that the worker trusts. They are reloaded when the file changes and after a verification failure.
+
+    Parameters
+    ----------
+    ca_file : Path or None
+        Certificates in PEM format; None for the system's certificates.
+    """
+
+    def __init__(self, ca_file: Path | None) -> None:
+        self._ca_file = ca_file
+        self._lock = threading.Lock()
+        self._context: ssl.SSLContext | None = None
+        self._seen: Fingerprint = None
+
+    def context(self) -> ssl.SSLContext:
+        """Return the TLS context for new connections, which also checks the host name.
+
+        Raises
+        ------
+        CaFileError
+            The file cannot be read or has no certificate.
+        """
+        with self._lock:
+            now = None if self._ca_file is None else fingerprint(self._ca_file)
+            if self._context is None or now != self._seen:
+                self._context, self._seen = self._load(), now
+            return self._context
+
+    def reload(self) -> None:
+        """Read the certificates again for the next connection."""
+        with self._lock:
+            self._context = None
+
+    def explain(self, error: ssl.SSLCertVerificationError) -> str:
+        """Return why the coordinator's certificate was rejected, and what to check."""
+        problem = _CERTIFICATE_PROBLEMS.get(error.verify_code, "is not trusted")
+        trusted = "the system's certificates" if self._ca_file is None else f"--ca-file {self._ca_file}"
+        return f"the coordinator's certificate {problem}: {error.verify_message.rstrip('.')} (checked against {trusted})"
+
+    def _load(self) -> ssl.SSLContext:
+        try:
+            context = ssl.create_default_context(cafile=self._ca_file)
+        except ssl.SSLError:
+            raise CaFileError(f"--ca-file: {self._ca_file} has no certificate in PEM format") from None
+        except OSError as error:
+            raise CaFileError(f"--ca-file: cannot read {self._ca_file}: {error.strerror}") from None
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python's default since 3.13; Squid's certificates lack a key identifier
+        return context
+
+
+def _open_connection(host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None) -> http.client.HTTPConnection:
+    """Return a connection, over TLS if there is a context; it connects when it is first used."""
+    connection: http.client.HTTPConnection
+    address = (host, port) if proxy is None else (proxy.host, proxy.port)
+    if context is None:
+        connection = http.client.HTTPConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES)
+    else:
+        connection = http.client.HTTPSConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES, context=context)
+    connection.response_class = _QuickResponse
+    if proxy is not None:
+        connection.set_tunnel(host, port, proxy.headers)
+    return connection
+
+
+def _break_off(connection: http.client.HTTPConnection) -> None:
+    """Make the reads and writes of another thread on this connection fail.
+
+    `ssl.SSLSocket.shutdown` is avoided, because it turns the socket into a plain one first: the other thread would continue in plain text.
+    """
+    with contextlib.suppress(OSError):  # not connected anymore
+        socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)
+
+
+def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> None:
+    """Send a request body, stopping early if a response arrives.
+
+    The coordinator may respond without reading the body, so this also watches for a response while sending is blocked. After an early
+    response, the caller reads it as usual, and then closes the connection.
+    """
+    sock = connection.sock
+    timeout = sock.gettimeout()
+    readable, ready = select.poll(), select.poll()
+    readable.register(sock, select.POLLIN)
+    ready.register(sock, select.POLLIN | select.POLLOUT)
+    sock.setblocking(False)
+    try:
+        while body.sent < body.content.nbytes:
+            if readable.poll(0):
+                if _has_answer(connection):
+                    return
+                continue
+            try:
+                body.sent += sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
+            except _WOULD_BLOCK:
+                if not ready.poll(None if timeout is None else timeout * 1000):
+                    raise TimeoutError("the coordinator has stopped reading") from None
+            except _CLOSED_BY_PEER:
+                return  # the response may be in the receive buffer; if not, reading it raises this error again
+    finally:
+        sock.settimeout(timeout)
+
+
+def _has_answer(connection: http.client.HTTPConnection) -> bool:
+    """Return whether a readable, non-blocking socket has the start of a response, or has been closed.
+
+    Over TLS the data may be a session ticket instead, which only a read reveals. Any bytes read are passed on to the response.
+    """
+    sock = connection.sock
+    if not isinstance(sock, ssl.SSLSocket):
+        return True
+    try:
+        start = sock.recv(_TLS_RECORD_BYTES)
+    except _WOULD_BLOCK:
+        return False
+    except OSError:
+        return True  # reading the response raises it again
+
+    def response(*args: Any, **kwargs: Any) -> http.client.HTTPResponse:
+        connection.response_class = _QuickResponse
+        return _StartedResponse(start, *args, **kwargs)
+
+    connection.response_class = response  # type: ignore[assignment]  # http.client only calls it
+    return True
+
+
+class _QuickResponse(http.client.HTTPResponse):
+    """A response with a fast path for the coordinator's usual headers.
+
+    `http.client` parses headers with the email package, which takes a sixth of a worker's time in a short round.
+    """
+
+    _method: str | None
+
+    def begin(self) -> None:
+        usual = None if self._method == "HEAD" else _USUAL_HEAD.match(self.fp.peek())
+        if usual is None:
+            super().begin()
+            return
+        self.fp.read(usual.end())
+        self.version, self.reason, self.chunked, self.will_close = 11, usual[2].decode(), False, False
+        self.code = self.status = int(usual[1])
+        self.headers = self.msg = http.client.HTTPMessage()
+        self.length = int(usual[3])
+
+
+class _StartedResponse(http.client.HTTPResponse):
+    """A response whose first bytes have been read already."""
+
+    def __init__(self, start: bytes, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.fp = io.BufferedReader(_Prepended(start, self.fp))
+
+
+class _Prepended(io.RawIOBase):
+    """A stream with bytes put in front of it."""
+
+    def __init__(self, start: bytes, stream: io.BufferedReader) -> None:
+        self._start = memoryview(start)
+        self._stream = stream
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, into: WriteableBuffer, /) -> int:
+        if not self._start:
+            return self._stream.readinto1(into)
+        view = memoryview(into)
+        count = min(len(view), len(self._start))
+        view[:count] = self._start[:count]
+        self._start = self._start[count:]
+        return count
+
+    def close(self) -> None:
+        self._stream.close()
+        super().close()

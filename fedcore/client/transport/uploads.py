@@ -1,0 +1,173 @@
+"""Resumable uploads. A body is sent in one request, or in parts after an interruption or if a proxy limits the size of requests.
+
+Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/protocol.md has the details.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING
+
+import xxhash
+
+from fedcore._util.process.log import log_event
+from fedcore.client.transport.errors import HttpStatusError, TransientError, UploadBlockedError
+from fedcore.protocol.checksum import sum64
+from fedcore.protocol.messages import DIGEST_HEADER, SUM64_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.client.transport.http import HttpClient
+    from fedcore.protocol.messages import UploadReply
+
+MIN_BODY_LIMIT = 16 * 2**10
+"""The smallest part worth trying. A proxy that refuses bodies of this size would refuse ordinary calls too."""
+_MAX_BODY_LIMIT = 8 * 2**20
+"""The largest part to try after a proxy has refused a body. Larger parts would gain little, and each refused attempt wastes the bytes in
+the socket buffers.
+"""
+_MIN_PART_BYTES = 256 * 2**10
+_PARTS_PER_STRETCH = 16
+"""An interruption loses the bytes in the socket buffers, or the whole request if a proxy buffers it. After an interruption, parts are
+therefore a sixteenth of what the link carries between two interruptions, which limits the loss to about 6 %.
+"""
+_UNSUPPORTED = {HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED}
+
+
+@dataclass(slots=True)
+class BodyLimit:
+    """The largest body that the proxies accept, as learned from their refusals. All uploads of a worker share it."""
+
+    max_bytes: int | None = None
+
+    def lower(self, refused_bytes: int) -> bool:
+        """Try the next power of two below a size that was refused. Return False if parts would be too small."""
+        if refused_bytes <= MIN_BODY_LIMIT:
+            return False
+        self.max_bytes = min(2 ** ((refused_bytes - 1).bit_length() - 1), _MAX_BODY_LIMIT)
+        return True
+
+
+class OutgoingUpload:
+    """An upload in progress. Call `advance` until it returns the reply, also after a `TransientError`.
+
+    Parameters
+    ----------
+    client : HttpClient
+        Sends the requests.
+    round_number, base_id, body, session, headers
+        As for `HttpClient.upload`. The checksum is added here.
+    limit : BodyLimit or None
+        None if the coordinator cannot resume uploads. Each attempt then sends the whole body.
+    """
+
+    def __init__(
+        self,
+        client: HttpClient,
+        round_number: int,
+        base_id: str,
+        body: memoryview,
+        session: str,
+        headers: Mapping[str, str],
+        limit: BodyLimit | None,
+    ) -> None:
+        self._client = client
+        self._round, self._base_id, self._body, self._session, self._headers = round_number, base_id, body, session, headers
+        self._limit = limit
+        self._digest = "" if limit is None else xxhash.xxh3_128_hexdigest(body)
+        self._offset: int | None = 0
+        """Number of bytes that the coordinator has received; None if that is unknown, and it has to be asked."""
+        self._furthest = 0
+        self._sent = 0
+        """Bytes that were written to sockets."""
+        self._stretch = 0
+        """Bytes that were sent since the last interruption."""
+        self._last_stretch: int | None = None
+        """Bytes that were sent between the last two interruptions; None before the first interruption."""
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the last request has failed."""
+        return self._offset is None
+
+    def advance(self) -> UploadReply | None:
+        """Send the next bytes. Return the coordinator's reply, or None if the upload has progressed but is incomplete.
+
+        Raises
+        ------
+        TransientError, HttpStatusError
+            A request has failed.
+        UploadBlockedError
+            A proxy accepts neither the whole body nor its parts.
+        """
+        offset, self._offset = self._offset, None
+        if self._limit is None:
+            return self._send_plain()
+        try:
+            if offset is None:
+                offset = min(self._client.upload_offset(self._round, self._session, self._digest), self._body.nbytes)
+                if offset > self._furthest:
+                    log_event("upload_resumed", round=self._round, offset=offset, bytes=self._body.nbytes)
+                    self._offset = self._furthest = offset
+                    return None
+            return self._send_from(offset, self._limit)
+        except HttpStatusError as error:
+            if error.foreign and self._limit.max_bytes is None and error.status in {HTTPStatus.FORBIDDEN, *_UNSUPPORTED}:
+                return self._send_plain()  # the proxy may allow PUT, but not HEAD or PATCH
+            if error.foreign and error.status in _UNSUPPORTED:
+                raise self._blocked(error, "allow the methods HEAD and PATCH") from error
+            raise
+
+    def _send_from(self, offset: int, limit: BodyLimit) -> UploadReply | None:
+        size = min(self._body.nbytes - offset, limit.max_bytes or self._body.nbytes)
+        if self._last_stretch is not None:
+            size = min(size, max(max(self._last_stretch, self._stretch) // _PARTS_PER_STRETCH, _MIN_PART_BYTES))
+        request = self._round, self._base_id, self._body, self._session
+        try:
+            if size == self._body.nbytes:
+                return self._client.upload(*request, {**self._headers, DIGEST_HEADER: self._digest})
+            reply = self._client.upload_part(*request, self._headers, self._digest, range(offset, offset + size))
+        except TransientError as error:
+            self._sent += error.sent_bytes
+            if error.sent_bytes and not error.answered:
+                self._last_stretch, self._stretch = self._stretch + error.sent_bytes, 0
+            raise
+        except HttpStatusError as error:
+            self._sent += error.sent_bytes
+            if not _is_too_large(error):
+                raise
+            if not limit.lower(size):
+                raise self._blocked(error) from error
+            log_event("upload_in_parts", refused_bytes=size, part_bytes=limit.max_bytes)
+            return None  # the proxy may have forwarded some bytes, so the offset is unknown
+        self._offset = offset + size
+        self._furthest = max(self._furthest, self._offset)
+        self._stretch += size
+        self._sent += size
+        if reply is not None and self._sent > self._offset == self._body.nbytes:
+            log_event("upload_completed", round=self._round, bytes=self._offset, repeated_bytes=self._sent - self._offset)
+        return reply
+
+    def _send_plain(self) -> UploadReply:
+        checksum = sum64(self._body)
+        try:
+            reply = self._client.upload(self._round, self._base_id, self._body, self._session, {**self._headers, SUM64_HEADER: checksum})
+        except HttpStatusError as error:
+            if not _is_too_large(error):
+                raise
+            if self._limit is not None and self._limit.lower(self._body.nbytes):
+                raise TransientError(str(error)) from error
+            raise self._blocked(error, "" if self._limit else "update the coordinator, which cannot take uploads in parts") from error
+        if reply.upload and reply.sum64 not in {None, checksum}:
+            raise TransientError("the upload was corrupted in transit: the coordinator computed a different checksum", answered=True)
+        return reply
+
+    def _blocked(self, error: HttpStatusError, alternative: str = "") -> UploadBlockedError:
+        remedy = f"raise its limit (nginx: client_max_body_size, by default 1 MB){alternative and f', or {alternative}'}"
+        return UploadBlockedError(f"a proxy refuses uploads of {self._body.nbytes / 1e6:.1f} MB ({error}); {remedy}")
+
+
+def _is_too_large(error: HttpStatusError) -> bool:
+    return error.foreign and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE

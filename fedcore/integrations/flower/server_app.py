@@ -1,0 +1,290 @@
+"""Run a ServerApp step by step. It has a thread of its own, which waits whenever its strategy sends messages."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+import traceback
+from dataclasses import dataclass, replace
+from functools import cache, wraps
+from pathlib import Path
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
+
+from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
+from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import Strategy as FlowerStrategy
+from flwr.supercore.task_identity import TaskIdentity
+
+from fedcore.integrations.flower.errors import FlowerAppError
+from fedcore.integrations.flower.legacy import run_legacy_strategy
+from fedcore.integrations.flower.project import FIRST_NODE_ID, RUN_ID, SERVER_ID
+from fedcore.integrations.flower.records import numbers, to_weights
+from fedcore.integrations.flower.stock import describe_strategy
+from fedcore.spec.main_metric import TEST_PREFIX
+from fedcore.tasks.errors import locate_frame
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from flwr.app import Message
+
+    from fedcore.integrations.flower.project import FlowerProject
+    from fedcore.integrations.flower.settings import ServerSettings
+    from fedcore.tasks.task import Weights
+
+_SUPPORTED = "supported is a ServerApp that calls strategy.start() once, or that has a server_fn"
+_STRATEGY_INSTEAD = "write other exchanges as a FedCore strategy (docs/strategies.md)"
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """Messages for which the strategy awaits replies."""
+
+    method: str
+    """``train`` or ``evaluate``."""
+    messages: Sequence[Message]
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The end of the ServerApp."""
+
+    weights: Weights
+    """The strategy's final arrays, of any shape and dtype."""
+
+
+class _Abandoned(BaseException):
+    """Unwinds the ServerApp. It is no `Exception`, so that the app does not catch it."""
+
+
+class ServerRun:
+    """One run of a ServerApp. A process can have only one at a time.
+
+    Parameters
+    ----------
+    project : FlowerProject
+    run_config : mapping
+    nodes : int
+        Number of nodes.
+    initial : dict of ndarray, optional
+        A node's initial arrays, of any shape and dtype, for a strategy that has none.
+    try_functions : bool
+        See `describe_strategy`.
+    """
+
+    current: ClassVar[ServerRun | None] = None
+
+    def __init__(
+        self,
+        project: FlowerProject,
+        run_config: Mapping[str, Any],
+        nodes: int,
+        initial: Weights | None = None,
+        *,
+        try_functions: bool = False,
+    ) -> None:
+        if ServerRun.current is not None:
+            ServerRun.current.abandon()
+        ServerRun.current = self
+        self.node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + nodes)
+        self.initial = initial or {}
+        self.strategy: Any = None
+        self.exchanges = 0
+        """Number of exchanges that have been answered."""
+        self.metrics: dict[str, float] = {}
+        """Results of the evaluations by the nodes and by ``evaluate_fn``, until the caller clears them."""
+        self.tested: dict[int, dict[str, Any] | None] = {}
+        """Results of ``evaluate_fn`` by round. It is not called for a round that is here."""
+        self.is_in_strategy = False
+        self._try_functions = try_functions
+        self._final: Weights = {}
+        self._events: SimpleQueue[ServerSettings | Exchange | Finished | BaseException] = SimpleQueue()
+        self._replies: SimpleQueue[Sequence[Message] | None] = SimpleQueue()
+        _intercept()
+        app = project.load("serverapp")
+        if not isinstance(app, ServerApp):
+            raise FlowerAppError(f'"{project.components["serverapp"]}" is a {type(app).__name__}, not a ServerApp')
+        context = Context(RUN_ID, SERVER_ID, {}, RecordDict(), dict(run_config))
+        self._thread = threading.Thread(target=self._run, args=(app, context), name="ServerApp", daemon=True)
+
+    def begin(self) -> ServerSettings:
+        """Run the app until it starts its strategy. Errors of the app pass through."""
+        self._thread.start()
+        settings: ServerSettings = self._next_event()
+        return settings
+
+    def advance(self, replies: Sequence[Message] | None = None) -> Exchange | Finished:
+        """Continue the app after `begin`, or with the replies to its last exchange. Errors of the app pass through."""
+        self.exchanges += replies is not None
+        self._replies.put(replies or ())
+        event: Exchange | Finished = self._next_event()
+        return event
+
+    def abandon(self) -> None:
+        """End the app where it waits. Its ``finally`` blocks and its lifespan run."""
+        if hasattr(self, "_thread") and self._thread.is_alive():
+            self._replies.put(None)
+            self._thread.join()
+        ServerRun.current = None
+
+    def _next_event(self) -> Any:
+        event = self._events.get()
+        if isinstance(event, BaseException):
+            self.abandon()
+            raise event
+        return event
+
+    # -- in the app's thread ---------------------------------------------------------------------------------------------------------------
+
+    def _run(self, app: ServerApp, context: Context) -> None:
+        try:
+            app(_StrategyGrid(self), context)
+            missing = FlowerAppError(f"the ServerApp has ended without starting a strategy; {_SUPPORTED}")
+            self._events.put(missing if self.strategy is None else Finished(self._final))
+        except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
+            self._events.put(error)
+
+    def _wait(self, event: ServerSettings | Exchange | FlowerAppError) -> Sequence[Message]:
+        self._events.put(event)
+        if (replies := self._replies.get()) is None:
+            self._replies.put(None)  # in case the app goes on
+            raise _Abandoned
+        return replies
+
+    def refuse(self, problem: str) -> NoReturn:
+        """End the run with an error that the app cannot catch."""
+        self._wait(FlowerAppError(problem))
+        raise _Abandoned
+
+    def exchange(self, messages: Iterable[Message]) -> list[Message]:
+        """Send messages, and return their replies."""
+        if not (messages := list(messages)):
+            return []
+        methods = sorted({message.metadata.message_type.partition(".")[0] for message in messages})
+        if methods not in (["train"], ["evaluate"]):
+            self.refuse(f"a strategy can send either train or evaluate messages at a time, not {' and '.join(methods)}")
+        if unknown := [message.metadata.dst_node_id for message in messages if message.metadata.dst_node_id not in self.node_ids]:
+            self.refuse(f"the strategy has sent a message to the node {unknown[0]}, which does not exist")
+        return list(self._wait(Exchange(methods[0], messages)))
+
+    def announce(self, strategy: Any, rounds: int, timeout: float | None, **changes: Any) -> None:
+        """Report that the app starts a strategy, and wait until it may. ``changes`` are fields of `ServerSettings`."""
+        if self.strategy is not None:
+            self.refuse(f"the ServerApp has started a second strategy; {_SUPPORTED}")
+        self.strategy = strategy
+        self._wait(replace(describe_strategy(strategy, rounds, timeout, try_functions=self._try_functions), **changes))
+
+    def test(self, server_round: int, evaluate: Callable[[], Mapping[str, Any] | None]) -> dict[str, Any] | None:
+        """Return and record the server's own evaluation of a round, unless it is known from before a restart."""
+        if server_round not in self.tested:
+            result = evaluate()
+            self.tested[server_round] = None if result is None else dict(result)
+        self.metrics |= numbers(self.tested[server_round], TEST_PREFIX)
+        return self.tested[server_round]
+
+    def start_strategy(self, start: Callable[..., Any], strategy: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Call the ``start`` method of a strategy, with the grid open."""
+        if self.is_in_strategy:  # an overriding method calls the inherited one
+            return start(strategy, *arguments, **keywords)
+        call = inspect.signature(start).bind(strategy, *arguments, **keywords)
+        call.apply_defaults()
+        given = call.arguments | call.kwargs
+        if not isinstance(given.get("num_rounds"), int):
+            self.refuse(f"{type(strategy).__name__}.start() needs the argument num_rounds")
+        self.announce(strategy, given["num_rounds"], given.get("timeout"))
+        if (evaluate_fn := call.arguments.get("evaluate_fn")) is not None:
+            call.arguments["evaluate_fn"] = self._recording_tests(evaluate_fn)
+        aggregate = strategy.aggregate_evaluate
+
+        def aggregate_evaluate(*arguments: Any, **keywords: Any) -> Any:
+            metrics = aggregate(*arguments, **keywords)
+            self.metrics |= numbers(metrics)
+            return metrics
+
+        strategy.aggregate_evaluate, self.is_in_strategy = aggregate_evaluate, True
+        try:
+            result = start(*call.args, **call.kwargs)
+        finally:
+            del strategy.aggregate_evaluate
+            self.is_in_strategy = False
+        if not isinstance(getattr(result, "arrays", None), ArrayRecord):
+            self.refuse(f"{type(strategy).__name__}.start() must return a Result, whose arrays are the final model")
+        self._final = to_weights(result.arrays or given.get("initial_arrays") or ArrayRecord())
+        return result
+
+    def _recording_tests(self, evaluate_fn: Callable[[int, ArrayRecord], Any]) -> Callable[[int, ArrayRecord], Any]:
+        earlier = set(self.tested)
+
+        def evaluate(server_round: int, arrays: ArrayRecord) -> Any:
+            if server_round not in earlier:  # a strategy may call it more than once in a round
+                self.tested.pop(server_round, None)
+            result = self.test(server_round, lambda: evaluate_fn(server_round, arrays))
+            return None if result is None else MetricRecord(result)
+
+        return evaluate
+
+    def start_legacy_strategy(self, **components: Any) -> None:
+        """Run what a ``server_fn`` has returned."""
+        self._final = run_legacy_strategy(self, **{name: value for name, value in components.items() if name != "grid"})
+
+
+class _StrategyGrid(Grid):  # type: ignore[misc]  # Flower is not installed where types are checked
+    """A grid that only a running strategy can use, and only to list nodes and to send and receive."""
+
+    def __init__(self, run: ServerRun) -> None:
+        self._server = run
+
+    def get_node_ids(self) -> list[int]:
+        if not self._server.is_in_strategy:
+            self._refuse("get_node_ids()")
+        return list(self._server.node_ids)
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:  # noqa: ARG002 - that of start()
+        if not self._server.is_in_strategy:
+            self._refuse("send_and_receive()")
+        return self._server.exchange(messages)
+
+    @property
+    def run(self) -> NoReturn:
+        self._refuse("run")
+
+    def set_run(self, *_: Any, **__: Any) -> NoReturn:
+        self._refuse("set_run()")
+
+    def create_message(self, *_: Any, **__: Any) -> NoReturn:
+        self._refuse("create_message()")
+
+    def push_messages(self, *_: Any, **__: Any) -> NoReturn:
+        self._refuse("push_messages()")
+
+    def pull_messages(self, *_: Any, **__: Any) -> NoReturn:
+        self._refuse("pull_messages()")
+
+    def _refuse(self, used: str) -> NoReturn:
+        frame = locate_frame(traceback.extract_stack())
+        where = "" if frame is None else f" at {Path(frame.filename).name}:{frame.lineno}"
+        self._server.refuse(f"the ServerApp uses Grid.{used} directly{where}; {_SUPPORTED}; {_STRATEGY_INSTEAD}")
+
+
+def _current() -> ServerRun:
+    if ServerRun.current is None:
+        raise FlowerAppError(f"a strategy was started outside of the ServerApp; {_SUPPORTED}")
+    return ServerRun.current
+
+
+def _intercept_start(kind: type[Any], /, **_: Any) -> None:
+    if (start := vars(kind).get("start")) is not None:
+        kind.start = wraps(start)(lambda *arguments, **keywords: _current().start_strategy(start, *arguments, **keywords))
+    for subclass in kind.__subclasses__():
+        _intercept_start(subclass)
+
+
+@cache
+def _intercept() -> None:
+    """Route the two ways in which Flower starts a strategy to the current run, and set the identity that its messages need."""
+    _intercept_start(FlowerStrategy)
+    FlowerStrategy.__init_subclass__ = classmethod(_intercept_start)
+    vars(sys.modules[ServerApp.__module__])["start_grid"] = lambda **components: _current().start_legacy_strategy(**components)
+    TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID

@@ -1,0 +1,201 @@
+"""The entrypoints of a Flower app's strategy. Each exchange of messages between the ServerApp and its nodes is one round."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+
+from fedcore.integrations.flower.errors import FlowerAppError
+from fedcore.integrations.flower.legacy import WEIGHTED_BY, legacy_reply
+from fedcore.integrations.flower.project import FIRST_NODE_ID, FlowerProject, check_flwr_version
+from fedcore.integrations.flower.records import (
+    EVALUATION_PREFIX,
+    RecordPacker,
+    decode_packed,
+    nest_metrics,
+    restore_training,
+    to_record,
+    to_weights,
+    unpack_records,
+)
+from fedcore.integrations.flower.server_app import Exchange, Finished, ServerRun
+from fedcore.strategy import Done, Replies, Request, Strategy
+from fedcore.tasks.seeds import seeded
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from fedcore.integrations.flower.settings import ServerSettings
+    from fedcore.tasks.task import Weights
+
+_LENGTH_BYTES = 8
+
+
+class _ServerAppStrategy(Strategy):
+    """Drives a `ServerRun`, which outlives the instances of this class, and so does the exchange that it waits for."""
+
+    run: ServerRun
+    pending: ClassVar[dict[str, Any]] = {}
+    """The ``settings`` of the current run, and its open ``exchange``."""
+
+    def finish(self, state: Any) -> Done:  # noqa: ARG002 - the signature of the method
+        """Fail, because the strategy has not ended."""
+        raise FlowerAppError("the strategy sends messages more often than once for training and once for evaluation in each of its rounds")
+
+    def _begin(self, initial: Weights, tested: Mapping[int, Any]) -> Exchange | Finished:
+        """Run the app from its beginning to its first exchange."""
+        context = self.context
+        check_flwr_version()
+        project = FlowerProject.find()
+        with seeded("ServerApp", context.seed):
+            self.run = ServerRun(project, project.run_config(context.task_parameters), context.clients, initial)
+            self.run.tested.update(tested)
+            settings = self.pending["settings"] = self.run.begin()
+            if context.parameters.get("settings") != settings.summarize(context.clients, needs_each_reply=self.needs_each_reply):
+                raise FlowerAppError("the job does not match the ServerApp's strategy, rounds or samples; create it from the app again")
+            return self._advance(None)
+
+    def _advance(self, replies: list[Message] | None) -> Exchange | Finished:
+        """Continue the app. Its metrics are reported with the model that has been evaluated by both the server and the nodes."""
+        was_training = replies is not None and self._exchange.method == "train"
+        event = self.pending["exchange"] = self.run.advance(replies)
+        self.context.metrics.clear()
+        if not (was_training and isinstance(event, Exchange) and event.method == "evaluate"):
+            self.context.metrics.update(self.run.metrics)
+            self.run.metrics.clear()
+        return event
+
+    def _attach(self, exchanges: int) -> bool:
+        """Return whether this process has a run that has got the replies to this many exchanges."""
+        if ServerRun.current is None or ServerRun.current.exchanges != exchanges:
+            return False
+        self.run = ServerRun.current
+        return True
+
+    @property
+    def _exchange(self) -> Exchange:
+        exchange: Exchange = self.pending["exchange"]
+        return exchange
+
+
+class StockFedAvg(_ServerAppStrategy):
+    """Runs a ServerApp with stock FedAvg. FedCore samples the nodes and takes the mean, which the app gets as the reply of one node.
+
+    The state has the model and the metrics of all rounds. After a restart, the app runs again and gets those replies without any training.
+    """
+
+    def start(self, weights: Weights) -> Any:
+        """Start the app. ``weights`` has a node's initial arrays of any shape and dtype, if the app needs them."""
+        event = self._begin(weights, {})
+        assert isinstance(event, Exchange)
+        return {"model": to_weights(_model(event)), "history": [], "tested": self.run.tested}
+
+    def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
+        """Ask for the app's next training or evaluation."""
+        exchange, packer = self._exchange, RecordPacker()
+        message = _pack(exchange.messages[0], packer, by_name=True)
+        config = {"message": json.dumps(message), "weighted_by": getattr(self.run.strategy, "weighted_by_key", WEIGHTED_BY)}
+        if exchange.method == "train":
+            return Request("train", state["model"], extra=packer.blobs, config=config, evaluate=False)
+        settings: ServerSettings = self.pending["settings"]
+        train, evaluate = settings.sample_sizes(self.context.clients)
+        reply = {"samples": np.zeros(1, np.int64)}
+        return Request("evaluate", state["model"], extra=packer.blobs, config=config, reply=reply, reduce="sum", partial=evaluate <= train)
+
+    def update(self, state: Any, replies: Replies) -> Any:
+        """Give the app the mean of the replies."""
+        model, history = state["model"], state["history"]
+        if not self._attach(len(history)):
+            self._begin(model, state["tested"])
+            for samples, metrics in history:
+                self._advance(self._pooled(model, samples, metrics))
+        if not self.pending["settings"].accepts_failures and replies.count < len(self._exchange.messages):  # a simulation would go on
+            raise FlowerAppError(f"only {replies.count} of {len(self._exchange.messages)} nodes have replied, and accept_failures is False")
+        if self._exchange.method == "train":
+            model, samples, metrics = {name: replies[name] for name in model}, replies.samples, restore_training(replies.metrics)
+        else:
+            samples = int(replies["samples"][0])
+            metrics = {name.removeprefix(EVALUATION_PREFIX): value for name, value in replies.metrics.items()}
+        if isinstance(self._advance(self._pooled(model, samples, metrics)), Finished):
+            return Done(model, evaluate=False)
+        return {"model": model, "history": [*history, (samples, metrics)], "tested": self.run.tested}
+
+    def _pooled(self, model: Weights, samples: int, metrics: Mapping[str, float]) -> list[Message]:
+        exchange, strategy = self._exchange, self.run.strategy
+        if not samples:
+            return []
+        if hasattr(strategy, "weighted_by_key"):
+            content = RecordDict({"metrics": MetricRecord(nest_metrics(metrics) | {strategy.weighted_by_key: samples})})
+            if exchange.method == "train":
+                content["arrays"] = to_record(model)
+        else:
+            content = legacy_reply(exchange.method, model, samples, metrics)
+        return [Message(content, reply_to=exchange.messages[0])]
+
+
+class AnyStrategy(_ServerAppStrategy):
+    """Runs a ServerApp with any strategy, which selects the nodes and gets each reply. Its state is in its objects, so it cannot resume."""
+
+    needs_each_reply = True
+
+    def start(self, weights: Weights) -> Any:
+        """Start the app. ``weights`` has a node's initial arrays of any shape and dtype, if the app needs them."""
+        return self._state(self._begin(weights, {}))
+
+    def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
+        """Send the app's messages. Arrays that several of them have are sent once."""
+        exchange, record = self._exchange, _model(self._exchange)
+        model = to_weights(record)
+        if not all(np.isfinite(array).all() for array in model.values()):  # they cannot be stored as a global model
+            model, record = {}, ArrayRecord()
+        packer = RecordPacker(record)
+        messages: dict[int, list[Any]] = {}
+        for message in exchange.messages:
+            messages.setdefault(_index(message), []).append(_pack(message, packer))
+        return Request(
+            exchange.method,
+            model,
+            extra=packer.blobs,
+            config={"messages": json.dumps(messages)},
+            reply={"replies": np.zeros(0, np.uint8)},
+            reduce="concat",
+            clients=list(messages),
+            evaluate=False,
+        )
+
+    def update(self, state: Any, replies: Replies) -> Any:
+        """Give the app each reply, in the order of the nodes."""
+        if not self._attach(state["exchanges"]):
+            raise FlowerAppError("a Flower strategy other than stock FedAvg cannot resume after a restart; start a new run")
+        return self._state(self._advance(list(self._unpack(replies))))
+
+    def _unpack(self, replies: Replies) -> Iterator[Message]:
+        rest = replies["replies"]
+        for index in replies.clients or ():
+            end = _LENGTH_BYTES + int.from_bytes(rest[:_LENGTH_BYTES].tobytes(), "little")
+            (answers, blobs), rest = decode_packed(rest[_LENGTH_BYTES:end]), rest[end:]
+            sent = [message for message in self._exchange.messages if _index(message) == index]
+            for message, answer in zip(sent, answers, strict=True):
+                body = unpack_records(answer["content"], blobs, {}) if "content" in answer else Error(answer["code"], answer["reason"])
+                yield Message(body, reply_to=message)
+        if rest.size:  # so that no node can answer for the next one
+            raise FlowerAppError("the reply of a node is malformed")
+
+    def _state(self, event: Exchange | Finished) -> Any:
+        return Done(event.weights, evaluate=False) if isinstance(event, Finished) else {"exchanges": self.run.exchanges}
+
+
+def _model(exchange: Exchange) -> ArrayRecord:
+    return next(iter(exchange.messages[0].content.array_records.values()), ArrayRecord())
+
+
+def _index(message: Message) -> int:
+    return int(message.metadata.dst_node_id) - FIRST_NODE_ID
+
+
+def _pack(message: Message, packer: RecordPacker, *, by_name: bool = False) -> dict[str, Any]:
+    content = packer.pack(message.content, by_name=by_name)
+    return {"type": message.metadata.message_type, "group": message.metadata.group_id, "content": content}

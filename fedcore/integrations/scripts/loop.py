@@ -1,0 +1,256 @@
+"""The loop of a training script: `fedcore.epochs`, `fedcore.log`, and the `Loop` behind them."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from xxhash import xxh3_128
+
+from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.integrations.scripts.pace import ROUNDING, EpochLimiter
+from fedcore.integrations.scripts.state import ClientState, is_loader, is_torch, loader_samples, wrap_model
+from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.progress import on_progress
+from fedcore.tasks.seeds import draws_privacy_noise, reseed
+from fedcore.tasks.task import Evaluated
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from multiprocessing.connection import Connection
+
+_REPORT_SECONDS = 0.1
+_SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args, and pass the DataLoader to fedcore.epochs"
+
+
+@dataclass(slots=True)
+class _Process:
+    job: ScriptJob | None = None
+    connection: Connection | None = None
+    loop: Loop | None = None
+
+
+_process = _Process()
+
+
+def attach(job: ScriptJob, connection: Connection) -> None:
+    """Make this process part of a job."""
+    _process.job, _process.connection = job, connection
+
+
+def current_job() -> ScriptJob | None:
+    """Return the job that runs this script, or None if it runs alone."""
+    return _process.job
+
+
+def epochs(
+    count: int, model: Any, *objects: Any, samples: int | None = None, evaluate: Callable[[], Mapping[str, Any] | Evaluated] | None = None
+) -> Iterator[int]:
+    """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
+
+    In a job, the job decides how many epochs there are. Between rounds, the model is sent and the global model is loaded in its place.
+    After the loop, it holds the final global model. See docs/scripts.md.
+
+    Parameters
+    ----------
+    count : int
+        Number of epochs if the script runs alone.
+    model : torch.nn.Module or dict of ndarray
+        Its tensors may have any shape and dtype, but these must be the same on all workers.
+    *objects
+        Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and random number generators. Their state
+        survives a restart, and never leaves the worker. Also pass the ``DataLoader`` of the training data: it gives the number of samples,
+        and ends early if the job asks for part of an epoch.
+    samples : int, optional
+        Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
+    evaluate : callable () -> mapping or Evaluated, optional
+        Evaluates the model, which then holds the global weights. A mapping has the number of validation samples as ``"samples"``, and
+        metrics by name. It is called only in a job.
+
+    Yields
+    ------
+    int
+        The number of whole epochs that this worker has trained before. It repeats until partial epochs add up to one.
+
+    Raises
+    ------
+    TaskSetupError
+        In a job: an argument is of another kind, the script has a second such loop, the job has more epochs than ``count`` although
+        there is a learning rate scheduler, or the first epoch leaves a dict of arrays unchanged.
+
+    Examples
+    --------
+    >>> import fedcore
+    >>> import numpy as np
+    >>> model = {"w": np.zeros(1)}
+    >>> for epoch in fedcore.epochs(3, model, samples=100):
+    ...     model["w"] += 0.5 * (1 - model["w"])
+    ...     fedcore.log(loss=(1 - model["w"][0]) ** 2)
+    >>> model
+    {'w': array([0.875])}
+    """
+    job = current_job()
+    if job is None:
+        yield from range(count)
+        return
+    loader, *others = [one for one in objects if is_loader(one)] or [None]
+    if others:
+        raise TaskSetupError("pass only the DataLoader of the training data to fedcore.epochs")
+    schedulers = [one for one in objects if hasattr(one, "get_last_lr")]
+    scheduled = any(not hasattr(one, "patience") for one in schedulers)  # ReduceLROnPlateau has no length
+    if scheduled and job.epochs is not None and job.epochs > count + ROUNDING:
+        raise TaskSetupError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
+    if loader is not None and is_torch(loader.dataset, "IterableDataset", "torch.utils.data"):
+        loader = None
+    if samples is None and loader is not None:
+        shared = is_torch(loader.sampler, "DistributedSampler", "torch.utils.data")
+        samples = len(loader.dataset) if shared else loader_samples(loader)
+    pace = EpochLimiter(loader, schedulers)
+    loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, partial_epochs=loader is not None)
+    for passes in loop:
+        if scheduled and pace.whole_epochs >= count:  # the job was extended, or partial epochs were rounded up
+            raise TaskSetupError(f"the job goes on after the {count} epochs of the learning rate schedule; {_SCHEDULE_ADVICE}")
+        before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not passes else {}
+        with pace.epoch(loop.fraction, loop.report):
+            yield pace.whole_epochs
+        if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
+            raise TaskSetupError("the first epoch has not changed the model; update the dict in place instead of creating a new one")
+
+
+def log(*, samples: int | None = None, **metrics: Any) -> None:
+    """Report on the training, from inside `epochs`. If the script runs alone, do nothing.
+
+    Parameters
+    ----------
+    samples : int, optional
+        Number of this worker's training samples, regardless of epochs. It is the update's weight in the mean.
+    **metrics : float or tensor with one element
+        For example ``loss``. Values that are logged several times in a round are averaged.
+
+    Raises
+    ------
+    TaskSetupError
+        In a job: the loop is not running.
+    """
+    if _process.job is not None:
+        if _process.loop is None or not _process.loop.running:
+            raise TaskSetupError("call fedcore.log inside the loop over fedcore.epochs")
+        _process.loop.log(samples=samples, **metrics)
+
+
+class Loop:
+    """Carries out the worker's commands. Iterating yields whenever the script is to train for an epoch.
+
+    It takes the arguments of `epochs`. ``partial_epochs`` says whether the script heeds `fraction`.
+    """
+
+    def __init__(
+        self, model: Any, *objects: Any, samples: int | None = None, evaluate: Callable[[], Any] | None = None, partial_epochs: bool = True
+    ) -> None:
+        assert _process.job is not None
+        assert _process.connection is not None
+        if _process.loop is not None:
+            raise TaskSetupError("a script can have only one federated training")
+        self._connection, self._compares = _process.connection, _process.job.processes > 1
+        self._index, self._model = _process.job.index, wrap_model(model)
+        self._state = ClientState([self, self._model, *objects])
+        self._samples, self._evaluate, self._partial_epochs = samples, evaluate, partial_epochs
+        self._logged: defaultdict[str, list[float]] = defaultdict(list)
+        self._epoch, self._wanted = 0, True
+        self.fraction = 1.0
+        """The part of the current epoch to train, above 0 and at most 1."""
+        self.running = False
+        self._owner, self._reported_at = (os.getpid(), threading.get_ident()), -math.inf
+        _process.loop = self
+        on_progress(self._report_alive)
+
+    def __iter__(self) -> Iterator[int]:
+        model, self.running = self._model, True
+        reply: object = Description(self._snapshot(), model.roles, model.fingerprint, self._evaluate is not None, self._partial_epochs)
+        while True:
+            self._connection.send((ScriptReply.DONE, reply))
+            command, reply = ScriptCommand.STOP, None
+            while command is ScriptCommand.STOP:  # for an epoch that has ended meanwhile
+                command, argument = self._connection.recv()
+            match command:
+                case ScriptCommand.LOAD:
+                    model.load(argument[0])
+                    self._state.load(argument[1])
+                    self._logged.clear()
+                    if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
+                        reseed("round", self._index, os.environ.get("RANK"), inputs=argument)
+                case ScriptCommand.EPOCH:
+                    self.fraction, self._wanted = argument, True
+                    yield self._epoch
+                    self._epoch += 1
+                case ScriptCommand.COLLECT:
+                    reply = self._snapshot(send_weights=argument)
+                case ScriptCommand.EVALUATE:
+                    reply = self._evaluation()
+                case ScriptCommand.FINISH:
+                    self.running = False
+                    return
+
+    def report(self, done: float) -> bool:
+        """Report the fraction of the current epoch that is done, 0 to 1, and return whether its result is still wanted."""
+        self._connection.send((ScriptReply.PROGRESS, done))
+        if self._wanted and self._connection.poll():
+            self._wanted = self._connection.recv()[0] is not ScriptCommand.STOP
+        return self._wanted
+
+    def _report_alive(self) -> None:
+        """Pass progress on to the worker. Only the loop's own thread may use the connection."""
+        now = time.monotonic()
+        if self.running and now - self._reported_at >= _REPORT_SECONDS and self._owner == (os.getpid(), threading.get_ident()):
+            self._reported_at = now
+            self._connection.send((ScriptReply.PROGRESS, None))
+
+    def log(self, *, samples: int | None = None, **metrics: Any) -> None:
+        """Record the number of training samples, and metrics that are not None. This counts as progress."""
+        self._report_alive()
+        if samples is not None:
+            self._samples = int(samples)
+        for name, value in metrics.items():
+            if value is not None:
+                self._logged[name].append(float(value.item() if hasattr(value, "item") else value))
+
+    def state_dict(self) -> tuple[int, int | None]:
+        """Return the number of epochs and of samples."""
+        return self._epoch, self._samples
+
+    def load_state_dict(self, state: tuple[int, int | None]) -> None:
+        """Restore what `state_dict` has returned."""
+        self._epoch = state[0]
+        self._samples = state[1] if self._samples is None else self._samples
+
+    def _snapshot(self, *, send_weights: bool = True) -> ScriptSnapshot:
+        weights, digest = self._model.weights(), xxh3_128()
+        for name, array in weights.items():
+            if self._compares and name not in self._model.roles:
+                digest.update(array.tobytes())
+        metrics = {name: fmean(values) if all(map(math.isfinite, values)) else math.nan for name, values in self._logged.items()}
+        return ScriptSnapshot(weights if send_weights else None, self._state.save(), digest.hexdigest(), self._samples, metrics)
+
+    def _evaluation(self) -> Evaluated:
+        assert self._evaluate is not None
+        with self._model.evaluating():
+            result = self._evaluate()
+        if isinstance(result, Mapping) and "samples" in result:
+            result = Evaluated(result["samples"], {name: value for name, value in result.items() if name != "samples"})
+        if not isinstance(result, Evaluated):
+            raise TaskSetupError('evaluate must return a dict of metrics that includes the number of validation samples as "samples"')
+        metrics = dict(result.metrics)
+        for name, value in result.metrics.items():  # the worker cannot unpickle the types of a framework
+            metrics[name] = None
+            with suppress(TypeError, ValueError, RuntimeError):
+                metrics[name] = float(value)
+        return Evaluated(int(result.samples), metrics, result.statistics)

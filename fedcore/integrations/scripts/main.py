@@ -1,0 +1,57 @@
+"""Run a script as ``python train.py`` would, but connected to the worker that has started this process."""
+
+from __future__ import annotations
+
+import json
+import os
+import runpy
+import sys
+import threading
+import traceback
+from multiprocessing.connection import Client
+from pathlib import Path
+
+from fedcore.integrations.scripts import loop
+from fedcore.integrations.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
+from fedcore.tasks.errors import TaskSetupError, describe_error
+from fedcore.tasks.seeds import SeedSecret, seeded
+
+
+def main() -> None:
+    """Run the script, and tell the worker how it has ended."""
+    job = ScriptJob(**json.loads(os.environ.pop(JOB_VARIABLE)))
+    _end_with_worker()
+    connection = Client(job.socket, "AF_UNIX")
+    rank = int(os.environ["RANK"]) if job.processes > 1 else 0
+    connection.send((ScriptReply.DONE, rank))
+    loop.attach(job, connection)
+    sys.argv = job.argv
+    sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
+    secret = SeedSecret(lambda: job.seed_secret, job.always_secret) if job.seed_secret else None
+    try:
+        with seeded("script", job.seed, rank, secret=secret):
+            runpy.run_path(job.argv[0], run_name="__main__")
+    except BaseException as error:  # noqa: BLE001 - user code
+        if not isinstance(error, SystemExit) or error.code:
+            traceback.print_exc()
+            known = isinstance(error, TaskSetupError)
+            connection.send((ScriptReply.FAILED, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
+            sys.exit(1)
+    connection.send((ScriptReply.ENDED, None))
+
+
+def _end_with_worker() -> None:
+    """Exit when the worker closes this process's standard input, as it also does by dying."""
+    lifeline = os.dup(0)
+    with Path(os.devnull).open("rb") as empty:
+        os.dup2(empty.fileno(), 0)
+
+    def wait() -> None:
+        os.read(lifeline, 1)
+        os._exit(1)
+
+    threading.Thread(target=wait, name="fedcore-lifeline", daemon=True).start()
+
+
+if __name__ == "__main__":
+    main()

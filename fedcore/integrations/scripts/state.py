@@ -1,0 +1,139 @@
+"""Read and restore the objects that a script hands to its loop. PyTorch is used only if the script has imported it."""
+
+from __future__ import annotations
+
+import pickle
+import random
+import sys
+from collections.abc import MutableMapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from fedcore.tasks.errors import TaskSetupError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from fedcore.tasks.task import Weights
+
+
+def is_torch(value: object, name: str, module: str = "torch") -> bool:
+    """Return whether a value is an instance of a class of PyTorch, without importing it."""
+    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
+
+
+def is_loader(value: object) -> bool:
+    """Return whether a value is a ``DataLoader``."""
+    return is_torch(value, "DataLoader", "torch.utils.data")
+
+
+def loader_samples(loader: Any, batches: int | None = None) -> int:
+    """Return the number of samples in a ``DataLoader``, or in its first ``batches`` batches."""
+    size = getattr(loader, "batch_size", None)
+    samples = len(loader.sampler if size and hasattr(loader.sampler, "__len__") else getattr(loader, "dataset", loader))
+    return min(samples, batches * size) if size and batches is not None else samples
+
+
+class ScriptModel:
+    """A model that is a dict of numpy arrays, or an object whose ``state_dict`` is one."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        self.roles: dict[str, str] = dict(model.roles()) if hasattr(model, "roles") else {}
+        self.fingerprint = ""
+
+    def weights(self) -> Weights:
+        """Return the arrays that are sent, with the model's own shapes and dtypes."""
+        arrays = self._model if isinstance(self._model, MutableMapping) else self._model.state_dict()
+        if wrong := [name for name, array in arrays.items() if not isinstance(array, np.ndarray)]:
+            raise TaskSetupError(f"the model's {wrong[0]!r} is no numpy array; pass a torch.nn.Module itself, or a dict of numpy arrays")
+        return dict(arrays)
+
+    def load(self, weights: Weights) -> None:
+        """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
+        own = self.weights()
+        shapes = {(name, array.shape) for name, array in own.items()} ^ {(name, array.shape) for name, array in weights.items()}
+        if shapes:
+            raise TaskSetupError(f"the script's model and the global model differ in the tensor {min(shapes)[0]!r}")
+        if isinstance(self._model, MutableMapping):
+            for name, array in weights.items():
+                own[name][...] = array
+        else:
+            self._model.load_state_dict(weights)
+
+    def evaluating(self) -> AbstractContextManager[object]:
+        """Return the context in which the model is evaluated."""
+        return nullcontext()
+
+    def state_dict(self) -> object:
+        """Return what may change in the model and is not sent."""
+        return None
+
+    def load_state_dict(self, state: Any) -> None:
+        """Restore what `state_dict` has returned."""
+
+
+def wrap_model(model: Any) -> ScriptModel:
+    """Return the `ScriptModel` of what a script has passed as its model, or raise `TaskSetupError`."""
+    if is_torch(model, "Module", "torch.nn"):
+        from fedcore.integrations.scripts.torch_model import TorchModel
+
+        return TorchModel(model)
+    if isinstance(model, MutableMapping) or hasattr(model, "load_state_dict"):
+        return ScriptModel(model)
+    raise TaskSetupError(f"the model must be a torch.nn.Module or a dict of numpy arrays, not {type(model).__name__}")
+
+
+class _Part(NamedTuple):
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+class ClientState:
+    """The state of some objects and of the global random number generators.
+
+    Raises
+    ------
+    TaskSetupError
+        The state of an object cannot be read.
+    """
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        self._parts = [part for one in objects for part in _parts(one)]
+        self._parts += [_Part(random.getstate, random.setstate), _Part(np.random.get_state, np.random.set_state)]
+        if (torch := sys.modules.get("torch")) is not None:
+            self._parts.append(_Part(torch.get_rng_state, torch.set_rng_state))
+            if torch.cuda.is_initialized():
+                self._parts.append(_Part(torch.cuda.get_rng_state, torch.cuda.set_rng_state))
+
+    def save(self) -> bytes:
+        """Return the state."""
+        return pickle.dumps([part.get() for part in self._parts])
+
+    def load(self, saved: bytes) -> None:
+        """Restore what `save` has returned."""
+        values = pickle.loads(saved)  # noqa: S301 - from the worker's private state directory
+        if len(values) != len(self._parts):
+            raise TaskSetupError("the script passes other objects to its loop than in earlier rounds; undo that, or start a new run")
+        for part, value in zip(self._parts, values, strict=True):
+            part.set(value)
+
+
+def _parts(one: Any) -> list[_Part]:
+    if is_loader(one):
+        generators = one.generator, getattr(one.sampler, "generator", None)
+        return [part for generator in generators if generator is not None for part in _parts(generator)]
+    if hasattr(one, "state_dict") and hasattr(one, "load_state_dict"):
+        return [_Part(one.state_dict, one.load_state_dict)]
+    if hasattr(one, "get_state") and hasattr(one, "set_state"):
+        return [_Part(one.get_state, one.set_state)]
+    if isinstance(one, np.random.Generator):
+        return [_Part(lambda: one.bit_generator.state, lambda state: setattr(one.bit_generator, "state", state))]
+    if isinstance(one, random.Random):
+        return [_Part(one.getstate, one.setstate)]
+    raise TaskSetupError(
+        f"cannot keep the state of a {type(one).__name__}; pass objects with state_dict and load_state_dict, random number generators, "
+        "and the DataLoader of the training data"
+    )

@@ -1,0 +1,272 @@
+"""The task of a worker whose job has ``task.script``: it starts the script's processes and commands their loop."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import random
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import weakref
+from contextlib import suppress
+from dataclasses import asdict, replace
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedcore._util.process.log import log_event
+from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
+from fedcore.tasks.progress import report_progress
+from fedcore.tasks.project import find_script
+from fedcore.tasks.seeds import current_secret
+from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+_POLL_SECONDS = 0.1
+_EXIT_SECONDS = 5
+_MAX_PROCESSES = 64
+_ROUNDING = 1e-9
+_MIN_EPOCHS = 0.01
+"""The least that a job assigns. ``fedcore validate --try`` asks for less."""
+
+
+def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
+    """Return the entrypoint of a script. Takes and raises what `fedcore.tasks.project.find_script` does."""
+    folder = find_script(path, search_dir)
+    return lambda context: ScriptTask(folder, path, context)
+
+
+class ScriptTask:
+    """Runs a script as a task. Its weights have the names, shapes and dtypes of the script's model.
+
+    Raises
+    ------
+    TaskSetupError
+        Here and in each method: the script has failed, or does not use its loop as it must.
+    """
+
+    def __init__(self, folder: Path, path: str, context: Context) -> None:
+        self._folder, self._state = folder, context.state
+        argv = [path, *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", "")))]
+        seed = random.getrandbits(63)  # the worker has seeded this generator
+        self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs)
+        if (secret := current_secret()) is not None:
+            self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
+        self._script: _Script | None = _Script(folder, self._job)
+        self._description = self._script.descriptions[0]
+        self._keep([one.snapshot for one in self._script.descriptions])
+        self._warned = False
+
+    def samples(self) -> int | None:
+        """Return the number of training samples, or None if the script logs it later."""
+        return self._description.snapshot.samples
+
+    def eval_samples(self) -> int | None:
+        """Return None if the script evaluates, and otherwise 0."""
+        return None if self._description.evaluates else 0
+
+    def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - a script sets its own
+        """Return the model as it was before the loop, with its shapes and dtypes."""
+        return dict(self._description.snapshot.weights or {})
+
+    def roles(self) -> dict[str, str]:
+        """Return the roles of frozen parameters and of buffers."""
+        return self._description.roles
+
+    def fingerprint(self) -> str:
+        """Return a hash of the frozen parameters that are not sent."""
+        return self._description.fingerprint
+
+    def train(self, weights: Weights, work: Work) -> Trained:
+        """Run the loop for the epochs of ``work``. ``weights`` and the result have the shapes and dtypes of `initial_weights`."""
+        script, fractions = self._load(weights), self._fractions(work.epochs)
+        for position, fraction in enumerate(fractions):
+
+            def report(done: float, start: int = position, part: float = fraction) -> None:
+                work.report((start + done * part) / sum(fractions))
+
+            script.ask(ScriptCommand.EPOCH, [fraction] * self._job.processes, report, work.superseded)
+            report(1)
+            if work.superseded():
+                return Trained(weights, 1)
+        snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT, [rank == 0 for rank in range(self._job.processes)])
+        first = snapshots[0]
+        if any(one.digest != first.digest for one in snapshots):
+            raise TaskSetupError("the script's processes have trained different models; wrap the model in DistributedDataParallel")
+        if first.samples is None:
+            raise TaskSetupError("the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call fedcore.log(samples=N)")
+        self._keep(snapshots)
+        metrics = {name: fmean(one.metrics[name] for one in snapshots if name in one.metrics) for name in first.metrics}
+        return Trained(first.weights or {}, first.samples, metrics.pop("loss", None), metrics)
+
+    def evaluate(self, weights: Weights) -> Evaluated:
+        """Return the first process's evaluation of weights with the shapes and dtypes of `initial_weights`."""
+        evaluated: Evaluated = self._load(weights).ask(ScriptCommand.EVALUATE)[0]
+        return evaluated
+
+    def finish(self, weights: Weights) -> None:
+        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to its end."""
+        script, self._script = self._load(weights), None  # it starts again if the job is extended
+        script.finish()
+
+    def _load(self, weights: Weights) -> _Script:
+        if len(self._state) != self._job.processes:
+            raise TaskSetupError(f"the script has {self._job.processes} processes, but had {len(self._state)} in earlier rounds")
+        self._script = self._script or _Script(self._folder, self._job)
+        self._script.ask(ScriptCommand.LOAD, [(weights, self._state[f"rank-{rank}"].tobytes()) for rank in range(self._job.processes)])
+        return self._script
+
+    def _keep(self, snapshots: Sequence[ScriptSnapshot]) -> None:
+        self._state.update({f"rank-{rank}": np.frombuffer(one.state, np.uint8) for rank, one in enumerate(snapshots)})
+
+    def _fractions(self, epochs: float) -> list[float]:
+        whole = math.floor(epochs + _ROUNDING)
+        if epochs - whole <= _ROUNDING:
+            return [1.0] * whole
+        if not self._description.partial_epochs and not self._warned and epochs >= _MIN_EPOCHS:
+            self._warned = True
+            log_event("epochs_rounded_up", at="warning", epochs=epochs, message="for partial epochs, pass the DataLoader to fedcore.epochs")
+        return [1.0] * whole + [epochs - whole if self._description.partial_epochs else 1.0]
+
+
+class _Script:
+    """The processes of a script, from the start of its loop. They end when this object is dropped."""
+
+    def __init__(self, folder: Path, job: ScriptJob) -> None:
+        self._name = job.argv[0]
+        private = Path(tempfile.mkdtemp(prefix="fedcore-"))
+        job = replace(job, socket=str(private / "script"))
+        torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={job.processes}"] if job.processes > 1 else []
+        defaults = {"OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"), "PYTHONUNBUFFERED": "1"}
+        environment = {**defaults, **os.environ, JOB_VARIABLE: json.dumps(asdict(job)), "FEDCORE_WORKER_INDEX": str(job.index)}
+        self._connections: list[Connection] = []
+        try:
+            with socket.socket(socket.AF_UNIX) as listener:
+                listener.bind(job.socket)
+                listener.listen(job.processes)
+                command = [sys.executable, *torchrun, "-m", "fedcore.integrations.scripts.main"]
+                # A session of its own keeps a signal for the worker from looking like a crash of the script.
+                self._process = subprocess.Popen(command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True)
+                self._close = weakref.finalize(self, _end, self._process, self._connections)
+                while len(self._connections) < job.processes:
+                    if wait([listener], _POLL_SECONDS):
+                        self._connections.append(Connection(listener.accept()[0].detach()))
+                    elif self._process.poll() is not None:
+                        raise self._death()
+        finally:
+            shutil.rmtree(private)
+        ranks = dict(zip(self._connections, [self._receive(one)[1] for one in self._connections], strict=True))
+        self._connections.sort(key=ranks.__getitem__)
+        self.descriptions: list[Description] = self._collect("ended without a loop over fedcore.epochs or a call of fedcore.federate")
+
+    def ask(
+        self,
+        command: ScriptCommand,
+        arguments: Sequence[object] = (),
+        report: Callable[[float], None] = lambda _done: None,
+        superseded: Callable[[], bool] = lambda: False,
+    ) -> list[Any]:
+        """Send a command with one argument for each process, if it has any, and return the replies by rank."""
+        self._send(command, arguments)
+        advice = "left its loop before the end of the job; remove the break, and use spec.evaluation.patience to stop early"
+        return self._collect(advice, report, superseded)
+
+    def finish(self) -> None:
+        """End the loop, and wait until the script has exited."""
+        self._send(ScriptCommand.FINISH)
+        self._collect(None)
+        self._process.wait()
+        self._close()
+
+    def _send(self, command: ScriptCommand, arguments: Sequence[object] = ()) -> None:
+        for connection, argument in zip(self._connections, arguments or [None] * len(self._connections), strict=True):
+            with suppress(OSError):  # the reply says why
+                connection.send((command, argument))
+
+    def _collect(
+        self, if_ended: str | None, report: Callable[[float], None] = lambda _done: None, superseded: Callable[[], bool] = lambda: False
+    ) -> list[Any]:
+        replies: dict[Connection, Any] = {}
+        can_stop = len(self._connections) == 1  # several processes would stop at different batches, and wait for each other
+        while waiting := [one for one in self._connections if one not in replies]:
+            ready = wait(waiting, _POLL_SECONDS)
+            # A process that the script has forked may keep the connection open.
+            if not ready and self._process.poll() is not None and not wait(waiting, 0):
+                raise self._death()
+            for connection in (one for one in waiting if one in ready):
+                reply, value = self._receive(connection)
+                if reply is ScriptReply.ENDED and if_ended is not None:
+                    self._close()
+                    raise TaskSetupError(f"{self._name} {if_ended}")
+                if reply is not ScriptReply.PROGRESS:
+                    replies[connection] = value
+                elif value is None:
+                    report_progress()
+                elif connection is self._connections[0]:
+                    report(value)
+            if can_stop and superseded():
+                can_stop = False
+                self._send(ScriptCommand.STOP)
+        return [replies[one] for one in self._connections]
+
+    def _receive(self, connection: Connection) -> tuple[ScriptReply, Any]:
+        try:
+            reply, value = connection.recv()
+        except (EOFError, OSError):
+            raise self._death() from None
+        if reply is ScriptReply.FAILED:
+            self._close()
+            raise TaskSetupError(*value)
+        return reply, value
+
+    def _death(self) -> TaskSetupError:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_EXIT_SECONDS)
+        self._close()
+        code = self._process.returncode
+        return TaskSetupError(f"{self._name} was killed by signal {-code}" if code < 0 else f"{self._name} exited with the code {code}")
+
+
+def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
+    assert process.stdin is not None
+    process.stdin.close()  # see `fedcore.integrations.scripts.main`
+    try:
+        process.wait(_EXIT_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+    for connection in connections:
+        connection.close()
+
+
+def _processes(context: Context) -> int:
+    text = os.environ.get("FEDCORE_SCRIPT_PROCESSES") or context.parameters.get("processes", "1")
+    if not text.isdecimal() or not 1 <= int(text) <= _MAX_PROCESSES:
+        raise InvalidParameterError("processes", text, f"1 to {_MAX_PROCESSES}, also in FEDCORE_SCRIPT_PROCESSES")
+    return int(text)
+
+
+def _substitute(argument: str, context: Context) -> str:
+    values = {
+        "{index}": context.index,
+        "{replicas}": context.replicas,
+        "{epochs}": None if context.planned_epochs is None else math.ceil(context.planned_epochs - _ROUNDING),
+        "{data}": None if context.data_dir is None else context.data_dir.absolute(),
+    }
+    for name, value in values.items():
+        if name in argument and value is None:
+            why = "set FEDCORE_DATA, or data.path in the site's policy" if name == "{data}" else "a relay does not pass it on"
+            raise TaskSetupError(f"task.script.args has {name}, which this worker does not know: {why}")
+        argument = argument.replace(name, str(value))
+    return argument

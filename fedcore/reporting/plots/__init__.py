@@ -1,0 +1,85 @@
+"""Draw the plots of a run as PNG and SVG. Requires matplotlib (the extra ``report``).
+
+Read `style` first, which all plots share. Each of the other modules draws one family of plots.
+"""
+
+from __future__ import annotations
+
+import io
+from typing import TYPE_CHECKING, Any
+
+from fedcore.reporting.model import model_plots
+from fedcore.reporting.plots import comparison, heatmaps, rounds, style
+from fedcore.reporting.plots.model import draw_model
+from fedcore.spec.main_metric import main_first
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from matplotlib.figure import Figure
+
+    from fedcore.reporting.history import RunHistory
+
+__all__ = ["PLOTS", "draw", "draw_compared", "picture"]
+
+PLOTS: dict[str, Callable[[RunHistory], Figure | None]] = {
+    "round_trip": heatmaps.round_trip,
+    "quorum": rounds.quorum,
+    "round_duration": rounds.round_duration,
+    "epochs": heatmaps.epochs,
+    "bytes": rounds.traffic,
+}
+"""Plots of the operations by file name, in the order of the report. A plot without data is left out."""
+_MAX_COMPARED_METRICS = 6
+
+
+def draw(history: RunHistory) -> dict[str, dict[str, bytes]]:
+    """Return all plots for which there is data, by name, each as ``png`` and ``svg``."""
+    with style.styled():
+        of_model = {name: picture(draw_model(plot)) for name, plot in model_plots(history, PLOTS).items()}
+        return of_model | {name: picture(figure) for name, make in PLOTS.items() if (figure := make(history)) is not None}
+
+
+def draw_compared(histories: Mapping[str, RunHistory]) -> dict[str, dict[str, bytes]]:
+    """Return plots that compare several runs, as in `draw`. ``histories`` are by name of the run."""
+    main = next((one.main_metric for one in histories.values() if one.main_metric), None)
+    metrics = main_first({name for one in histories.values() for name in one.metric_names}, main)[:_MAX_COMPARED_METRICS]
+    in_time = {
+        name: {one.measured_at[version]: value for version, value in one.curve(main or "").items() if version in one.measured_at}
+        for name, one in histories.items()
+    }
+    durations = {
+        name: {row["round"]: row["duration_s"] for row in one.rounds if row["duration_s"] is not None} for name, one in histories.items()
+    }
+    trips = {name: one.trips() for name, one in histories.items()}
+    with style.styled():
+        figures = {
+            **{
+                f"metric_{position}": comparison.lines(
+                    {name: one.curve(metric) for name, one in histories.items()}, style.literal(metric), "completed rounds", ""
+                )
+                for position, metric in enumerate(metrics)
+            },
+            "in_time": comparison.lines(in_time, style.literal(f"{main} over time"), "seconds since the start", ""),
+            "round_duration": comparison.lines(durations, "Rounds", "round", "seconds", from_zero=True),
+            "round_trip": comparison.spreads(trips, "Round trips", "seconds"),
+        }
+        return {name: picture(figure) for name, figure in figures.items() if figure is not None}
+
+
+def picture(figure: Figure) -> dict[str, bytes]:
+    """Return a figure in both formats, without a date, so that the same run gives the same bytes."""
+    engine = figure.get_layout_engine()
+    if engine is not None:  # compute the layout once for both formats, because it takes half the time
+        engine.execute(figure)
+        figure.set_layout_engine(None)  # "none" would leave a placeholder, for which savefig draws everything twice
+    return {
+        "png": _saved(figure, format="png", dpi=style.DPI, metadata={"Software": None}),
+        "svg": _saved(figure, format="svg", metadata={"Date": None}),
+    }
+
+
+def _saved(figure: Figure, **how: Any) -> bytes:
+    buffer = io.BytesIO()
+    figure.savefig(buffer, **how)
+    return buffer.getvalue()

@@ -1,0 +1,71 @@
+"""The files that a strategy has written to ``results/``, as tables and pictures.
+
+They come from users' code, so their size is limited, and pictures are embedded as images, in which an SVG's scripts and links do not work.
+"""
+
+from __future__ import annotations
+
+import base64
+import csv
+import re
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import printable
+from fedcore.protocol.run_files import RESULTS
+from fedcore.reporting.html_page import Picture, Section, Table, number, size
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+_PICTURES = {".png": "image/png", ".svg": "image/svg+xml"}
+_MAX_SHOWN, _MAX_BYTES = 12, 2_000_000
+_MAX_ROWS, _MAX_COLUMNS, _MAX_CELL = 160, 16, 80
+_FLOAT = re.compile(r"-?\d+(\.\d+(e[-+]?\d+)?|e[-+]?\d+)")
+
+
+def result_files(run_dir: Path) -> list[Path]:
+    """Return the result files of a run, sorted by name."""
+    return sorted(path for path in (run_dir / RESULTS).glob("[!.]*") if path.is_file())
+
+
+def result_tables(run_dir: Path) -> list[Table]:
+    """Return the CSV files that are small enough to show, with numbers rounded to four digits."""
+    return [table for path in _small(run_dir, ".csv") if (table := _read_table(path))]
+
+
+def results_section(run_dir: Path) -> Section:
+    """Return the report's section: pictures, tables, and the list of all files."""
+    tables, files = result_tables(run_dir), [(f"{RESULTS}/{path.name}", size(path.stat().st_size)) for path in result_files(run_dir)]
+    pictures = [
+        Picture(f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{base64.b64encode(path.read_bytes()).decode()}", _title(path))
+        for path in _small(run_dir, *_PICTURES)
+    ]
+    listing = [Table("Files", ("file", "size"), files)] if files else []
+    return Section("Results", pictures=pictures, tables=tables + listing)
+
+
+def _small(run_dir: Path, *suffixes: str) -> list[Path]:
+    return [path for path in result_files(run_dir) if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES][:_MAX_SHOWN]
+
+
+def _title(path: Path) -> str:
+    return printable(path.stem.replace("_", " ").capitalize())
+
+
+def _read_table(path: Path) -> Table | None:
+    try:
+        with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
+            lines = list(islice(filter(None, csv.reader(file)), _MAX_ROWS + 2))
+    except csv.Error:
+        return None
+    if not 1 < len(lines) <= _MAX_ROWS + 1 or len(lines[0]) > _MAX_COLUMNS or any(len(line) != len(lines[0]) for line in lines):
+        return None
+    head, *rows = ([_cell(text) for text in line] for line in lines)
+    return Table(_title(path), head, rows)
+
+
+def _cell(text: str) -> str:
+    if _FLOAT.fullmatch(text):
+        return number(float(text)) if abs(float(text)) < 1e12 else f"{float(text):.4g}"
+    return printable(text if len(text) <= _MAX_CELL else f"{text[: _MAX_CELL - 3]}...")

@@ -1,0 +1,180 @@
+"""The worker's side of ``evaluation.baselines``: train without the others, and evaluate beside the global model.
+
+Each baseline has a new task with its own state, so it neither sees nor changes what the federated training has left. It starts from the
+job's initial model, and gets the same calls with the same seeds as the client would in the job's rounds. No model leaves the worker.
+"""
+
+from __future__ import annotations
+
+import shutil
+from copy import deepcopy
+from typing import TYPE_CHECKING, Literal
+
+from fedcore._util.process.log import log_event
+from fedcore.client.activity import Activity
+from fedcore.client.errors import EmptyClientError, WorkerExitError
+from fedcore.client.task_runner import TaskRunner
+from fedcore.metrics.pooling import ClientMetrics, combine
+from fedcore.protocol.messages import MAX_METRICS, MAX_REASON_CHARS, ModelScore, TaskKind, TaskOrder, WorkOrder
+from fedcore.protocol.seeds import task_seed
+from fedcore.simulation.baselines.site_report import SiteComparison
+from fedcore.tasks.task import temporary_state_dir
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from pathlib import Path
+
+    from fedcore.aggregation.tensors.weights_file import WeightsFile
+    from fedcore.client.options import WorkerOptions
+    from fedcore.protocol.messages import UpdateReport, Welcome
+    from fedcore.tasks.task import Context, Task, Weights
+
+_CANNOT_POOL = "the task has no method pool(), which adds the other clients' training data to its own"
+
+
+class BaselineTrainer:
+    """Answers `fedcore.protocol.messages.TaskOrder.baseline`.
+
+    Parameters
+    ----------
+    create_task, welcome, options
+        As for `fedcore.client.task_runner.TaskRunner`.
+    evaluate : callable (order, file) -> mapping
+        Evaluates the global model with this worker's clients, including their personal state. Returns the reports by index.
+    state_dir : Path, optional
+        Folder for the site's own report. A simulation has none.
+    """
+
+    def __init__(
+        self,
+        create_task: Callable[[Context], Task],
+        welcome: Welcome,
+        options: WorkerOptions,
+        evaluate: Callable[[TaskOrder, WeightsFile], Mapping[int, UpdateReport]],
+        state_dir: Path | None = None,
+    ) -> None:
+        self._create_task = create_task
+        self._welcome = welcome
+        self._options = options
+        self._evaluate = evaluate
+        self._state_dir = state_dir
+
+    def compare(
+        self, order: TaskOrder, report: UpdateReport, start: WeightsFile, final: WeightsFile, activity: Activity
+    ) -> UpdateReport | None:
+        """Return ``report`` with the scores of all models, or with the reason why some are missing. None if the activity was superseded."""
+        folder = temporary_state_dir() if self._state_dir is None else self._state_dir / ".fedcore" / "baseline"
+        shutil.rmtree(folder, ignore_errors=True)
+        scores: list[ModelScore] = []
+        try:
+            problem = self._collect(order, start, final, activity, folder, scores)
+        except WorkerExitError as error:
+            problem = error.status.message[:MAX_REASON_CHARS]
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+        if activity.superseded.is_set():
+            return None
+        if problem:
+            log_event("baseline_missing", at="warning", why=problem)
+        if self._state_dir is not None and order.baseline is not None:
+            site, settings = (
+                self._options.site or self._options.display_name,
+                order.baseline.model_dump(include={"rounds", "metric", "mode"}),
+            )
+            SiteComparison(site=site, scores=scores, problem=problem, **settings).write(self._state_dir)
+        return report.model_copy(update={"scores": tuple(scores), "baseline_problem": problem})
+
+    def _collect(
+        self, order: TaskOrder, start: WeightsFile, final: WeightsFile, activity: Activity, folder: Path, scores: list[ModelScore]
+    ) -> str:
+        """Add the scores as they become known, and return why the pooled model is missing, if it is."""
+        evaluation = order.model_copy(update={"kind": TaskKind.EVALUATE, "baseline": None})
+        federated = {index: ClientMetrics.of_evaluation(one) for index, one in self._evaluate(evaluation, final).items()}
+        scores += [_score("federated", None, index, one) for index, one in federated.items() if one.samples]
+        runners = dict(self._create_runners(folder))
+        initial = {index: deepcopy(runner.state) for index, runner in runners.items()}
+        for index in federated:
+            _load(runners[index], initial[index])
+            model = self._train(runners[index], index, order, start, activity)
+            scores += self._cross_evaluate("alone", index, model, deepcopy(runners[index].state), runners, evaluation)
+        if self._welcome.client_sums is None or self._welcome.index > 0:
+            return ""
+        first, *others = runners
+        if not hasattr(runners[first].task, "pool"):
+            return _CANNOT_POOL
+
+        def create_pooled(context: Context) -> Task:
+            task = self._create_task(context)
+            task.pool([runners[index].task for index in others])  # type: ignore[attr-defined]  # checked above
+            return task
+
+        pooled = self._create_runner(create_pooled, first, folder / "pooled")
+        expected = sum(runner.abilities.samples for runner in runners.values())
+        if pooled.abilities.samples != expected:
+            return f"after pool(), the task has {pooled.abilities.samples} training samples instead of {expected}"
+        scores += self._cross_evaluate(
+            "pooled", None, self._train(pooled, first, order, start, activity), pooled.state, runners, evaluation
+        )
+        return ""
+
+    def _create_runners(self, folder: Path) -> Iterator[tuple[int, TaskRunner]]:
+        """Yield a new task for this worker, or for each simulated client of the job that takes part."""
+        sums = self._welcome.client_sums
+        for index in [self._welcome.index] if sums is None else range(self._welcome.replicas):
+            try:
+                runner = self._create_runner(self._create_task, index, folder / f"client-{index}")
+            except EmptyClientError:
+                if sums is None:
+                    raise
+                continue
+            claimed = max(runner.abilities.samples, runner.abilities.eval_samples)
+            if sums is None or sums.max_samples is None or claimed <= sums.max_samples:
+                yield index, runner
+
+    def _create_runner(self, create_task: Callable[[Context], Task], index: int, folder: Path) -> TaskRunner:
+        return TaskRunner(create_task, self._welcome.model_copy(update={"index": index}), self._options, folder)
+
+    def _train(self, runner: TaskRunner, index: int, order: TaskOrder, start: WeightsFile, activity: Activity) -> WeightsFile:
+        assert order.baseline is not None
+        model, work = start.copy(), WorkOrder(epochs=order.baseline.epochs, deadline_seconds=0)
+        for number in range(1, order.baseline.rounds + 1):
+            if activity.superseded.is_set():
+                break
+            own = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=task_seed(self._welcome.seed, index, number))
+            runner.train(own, model, Activity(number, superseded=activity.superseded))
+            if runner.wants_accepted:
+                runner.accepted(number)
+            activity.done = number / order.baseline.rounds
+        return model
+
+    def _cross_evaluate(
+        self,
+        kind: Literal["alone", "pooled"],
+        trained_on: int | None,
+        model: WeightsFile,
+        state: Weights,
+        runners: Mapping[int, TaskRunner],
+        order: TaskOrder,
+    ) -> list[ModelScore]:
+        """Evaluate a model, with the personal state that belongs to it, on each client's data; in a simulation also on all together."""
+        evaluations = {}
+        for index, runner in runners.items():
+            _load(runner, state)
+            evaluations[index] = ClientMetrics.of_evaluation(runner.evaluate(order, model.copy()))
+        scores = [_score(kind, trained_on, index, one) for index, one in evaluations.items() if one.samples]
+        if self._welcome.client_sums is not None and scores:
+            together = combine(one for one in evaluations.values() if not one.is_empty)
+            scores.append(_score(kind, trained_on, None, ClientMetrics(together.samples, together.pool().values)))
+        return scores
+
+
+def _load(runner: TaskRunner, state: Weights) -> None:
+    runner.state.clear()
+    runner.state.update(deepcopy(state))
+
+
+def _score(
+    model: Literal["federated", "alone", "pooled"], trained_on: int | None, evaluated_on: int | None, one: ClientMetrics
+) -> ModelScore:
+    metrics = dict(list(one.metrics.items())[:MAX_METRICS])
+    return ModelScore(model=model, trained_on=trained_on, evaluated_on=evaluated_on, samples=one.samples, metrics=metrics)

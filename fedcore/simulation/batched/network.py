@@ -1,0 +1,211 @@
+"""Compute the losses of many clients with one module, by mapping it over their stacked tensors with `torch.func.vmap`.
+
+Only the forward pass is mapped. Ordinary autograd then differentiates the sum of the losses, which is faster than mapping
+`torch.func.grad`, and tells unused parameters from those whose gradient is zero, as optimizers do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import nullcontext
+from copy import deepcopy
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from fedcore.simulation.batched.errors import NotBatchableError
+from fedcore.simulation.batched.generators import python_generators
+from fedcore.simulation.batched.layers import LayoutTrial, StackedLayers
+from fedcore.simulation.batched.signature import module_signature
+from fedcore.tasks.torch.indexing import CHECKED_INDEXING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator, Sequence
+
+    from fedcore.simulation.batched.generators import ClientGenerators
+
+Tensors: TypeAlias = dict[str, Tensor]
+Objective: TypeAlias = "Callable[[nn.Module, Any], Tensor]"
+"""Returns the loss of a module for a batch."""
+
+_DROPOUTS = {functional.dropout, functional.dropout1d, functional.dropout2d, functional.dropout3d}
+_HALF = {torch.float16, torch.bfloat16}
+_REQUIRES_GRAD = Tensor.requires_grad.__get__  # type: ignore[attr-defined]  # a descriptor
+"""Under vmap, this attribute is false for all tensors."""
+
+
+@dataclass(slots=True)
+class Trace:
+    """What a forward pass does with batches of one shape."""
+
+    dropouts: list[Callable[[], Tensor]] = field(default_factory=list)
+    """For each call of dropout, a function that draws its mask from the global generator."""
+    saved_bytes: int = 0
+    """Size of the activations that are kept for the backward pass."""
+    has_indexing: bool = False
+    channels_last: bool = False
+    """Whether `StackedLayers` may change the layout of activations."""
+
+
+class Network:
+    """A copy of a module that computes with the tensors that it is given.
+
+    Attributes
+    ----------
+    tensors : dict of Tensor
+        The original module's ``state_dict``, with one name for tied tensors.
+    names : dict of str
+        For each key of ``state_dict``, its name in ``tensors``.
+    trainable : list of str
+        Names of the trainable tensors.
+    nbytes : int
+        Size of all tensors.
+    """
+
+    def __init__(self, module: nn.Module, signature: Hashable) -> None:
+        state = module.state_dict(keep_vars=True)
+        if any(tensor.dtype in _HALF or tensor.is_complex() for tensor in state.values()):
+            raise NotBatchableError("the module has half-precision or complex tensors")
+        first = {id(tensor): name for name, tensor in reversed(state.items())}
+        self.names = {name: first[id(tensor)] for name, tensor in state.items()}
+        self.tensors: Tensors = {name: state[name] for name in self.names.values()}
+        self.trainable = [name for name, tensor in self.tensors.items() if tensor.requires_grad]
+        self.nbytes = sum(tensor.nbytes for tensor in self.tensors.values())
+        self._signature, self._hash = signature, hash(signature)
+        self._module = self._original = self._copy(module)
+        self._slots: list[tuple[dict[str, Any], str, str]] = []
+        """Where the module keeps each tensor: a table, its key there, and its name."""
+        self.reset()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Network) and self._signature == other._signature
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def reset(self) -> None:
+        """Undo what forward passes have done to the module."""
+        self._module, first = self._copy(self._original), {id(tensor): name for name, tensor in self.tensors.items()}
+        tables: list[dict[str, Any]] = [vars(part)[kind] for part in self._module.modules() for kind in ("_parameters", "_buffers")]
+        self._slots = [(table, key, first[id(tensor)]) for table in tables for key, tensor in table.items() if id(tensor) in first]
+
+    def _copy(self, module: nn.Module) -> nn.Module:
+        return deepcopy(module, {id(tensor): tensor for tensor in self.tensors.values()})
+
+    def check_unchanged(self) -> None:
+        """Raise `NotBatchableError` if a forward pass has changed an attribute of the module."""
+        if module_signature(self._module) != self._signature:
+            raise NotBatchableError("the module keeps state outside its state_dict")
+
+    def loss(self, objective: Objective, tensors: Tensors, batch: Any) -> Tensor:
+        """Return one client's loss as a float scalar. ``tensors`` have the names, shapes and dtypes of `tensors`."""
+        try:
+            for table, key, name in self._slots:
+                table[key] = tensors[name]
+            loss = objective(self._module, batch).reshape(())
+            if any(table[key] is not tensors[name] for table, key, name in self._slots):
+                raise NotBatchableError("the module replaces a buffer instead of updating it in place")
+            return loss
+        finally:
+            for table, key, name in self._slots:
+                table[key] = self.tensors[name]
+
+    def trace(self, objective: Objective, tensors: Tensors, batch: Any) -> Trace:
+        """Run one client's forward pass, which may change its arguments. They have the shapes and dtypes that `loss` takes."""
+        trace, saved = Trace(), {}
+
+        def count(tensor: Tensor) -> None:
+            saved[tensor.data_ptr()] = tensor.detach()  # keeps its address from being reused
+
+        with torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed), LayoutTrial() as trial, _Tracing(trace):
+            self.loss(objective, tensors, batch)
+        trace.channels_last = trial.is_suitable()
+        own = {tensor.data_ptr() for tensor in tensors.values()}
+        trace.saved_bytes = sum(tensor.nbytes for address, tensor in saved.items() if address not in own)
+        return trace
+
+    def losses(
+        self,
+        objective: Objective,
+        stacks: Tensors,
+        common: Tensors,
+        batches: Sequence[Any],
+        trace: Trace,
+        generators: Sequence[ClientGenerators],
+    ) -> Tensor:
+        """Return the clients' losses as a float tensor of shape (clients,).
+
+        ``stacks`` have a first axis of clients, and ``common`` holds the other tensors. All ``batches`` have the same shapes.
+        """
+        masks, on_cpu = [], all(values.is_cpu for values in stacks.values())
+        for own in generators if trace.dropouts else ():
+            with own.active():
+                masks.append([draw() for draw in trace.dropouts])
+
+        def one(tensors: Tensors, batch: Any, own_masks: list[Tensor]) -> Tensor:
+            layers = StackedLayers(channels_last=trace.channels_last) if on_cpu else nullcontext()
+            with layers, _Replaying(iter(own_masks)) if trace.dropouts or trace.has_indexing else nullcontext():
+                return self.loss(objective, tensors | common, batch)
+
+        before = python_generators()
+        losses: Tensor = torch.func.vmap(one, randomness="error")(stacks, stack(batches), stack(masks) if masks else [])
+        if python_generators() != before:
+            raise NotBatchableError("the module or the loss draws random numbers from numpy or Python")
+        return losses
+
+
+def shapes(batch: Any) -> Hashable:
+    """Return the structure of a batch, with the shape and dtype of each tensor."""
+    if isinstance(batch, Tensor):
+        return batch.shape, batch.dtype
+    if isinstance(batch, Mapping):
+        return tuple((name, shapes(part)) for name, part in batch.items())
+    if isinstance(batch, (tuple, list)):
+        return tuple(map(shapes, batch))
+    raise NotBatchableError(f"a batch contains a {type(batch).__name__}, not only tensors")
+
+
+def stack(batches: Sequence[Any], join: Callable[[Any], Tensor] = torch.stack) -> Any:
+    """Stack batches with the same shapes and dtypes along a new first axis."""
+    first = batches[0]
+    if isinstance(first, Tensor):
+        return join(batches)
+    if isinstance(first, Mapping):
+        return {name: stack([batch[name] for batch in batches], join) for name in first}
+    return [stack(parts, join) for parts in zip(*batches, strict=True)]
+
+
+class _Tracing(TorchFunctionMode):
+    def __init__(self, trace: Trace) -> None:
+        super().__init__()
+        self._trace = trace
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in _DROPOUTS and kwargs["training"]:
+            like = torch.empty_like(args[0], device="meta")  # the mask is drawn in the order of the input's memory
+            device = args[0].device
+            self._trace.dropouts.append(lambda: func(torch.ones_like(like, device=device), **kwargs))
+        self._trace.has_indexing |= func in CHECKED_INDEXING
+        result = func(*args, **kwargs)
+        if func is Tensor.register_hook or (result is True and func == _REQUIRES_GRAD):
+            raise NotBatchableError("the forward pass registers hooks, or depends on requires_grad")
+        if isinstance(result, Tensor) and result.dtype in _HALF:
+            raise NotBatchableError("the forward pass uses mixed precision")
+        return result
+
+
+class _Replaying(TorchFunctionMode):
+    def __init__(self, masks: Iterator[Tensor]) -> None:
+        super().__init__()
+        self._masks = masks
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in _DROPOUTS and kwargs["training"]:
+            return args[0].mul_(next(self._masks)) if kwargs["inplace"] else args[0] * next(self._masks)
+        return CHECKED_INDEXING.get(func, func)(*args, **kwargs)

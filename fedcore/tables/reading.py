@@ -1,0 +1,150 @@
+"""Find a worker's table, and read files and folders."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedcore.tables.table_format import find_format_file, read_format
+from fedcore.tasks.errors import InvalidParameterError, TableError, TaskSetupError
+
+if TYPE_CHECKING:
+    import polars as pl
+
+    from fedcore.tables.table_format import TableFormat
+    from fedcore.tasks.task import Context
+
+_PARAMETER = "table"
+
+
+def site_table(context: Context) -> Path:
+    """Find a worker's table.
+
+    It is `Context.data_dir`, unless the job has the task parameter ``table``. That is a path within `Context.data_dir` if the worker has
+    one, and else within the job's folder. ``{index}`` in it stands for the worker's index, as in ``site-{index}.csv``.
+
+    Parameters
+    ----------
+    context : Context
+        The argument of the entrypoint.
+
+    Returns
+    -------
+    Path
+        A file or folder for `read_table`.
+
+    Raises
+    ------
+    InvalidParameterError
+        ``table`` leads out of that folder. Only a link to a file, which the folder's owner has put there, may do so.
+    TaskSetupError
+        The worker has no table.
+    """
+    pattern, folder = context.parameters.get(_PARAMETER), context.data_dir or context.job_dir
+    advice = "set data.path in the site's policy, or FEDCORE_DATA"
+    if pattern is None:
+        if context.data_dir is None:
+            raise TaskSetupError(f"the worker has no table: {advice}, or the task parameter table")
+        return context.data_dir
+    relative = Path(pattern.replace("{index}", str(context.index)))
+    allowed = "a relative path within the data folder, such as site-{index}.csv"
+    if not pattern or "\0" in pattern or relative.is_absolute() or ".." in relative.parts:
+        raise InvalidParameterError(_PARAMETER, pattern, allowed)
+    if folder is None:
+        raise TaskSetupError(f"the worker has no folder in which to find {relative}: {advice}")
+    if folder.is_file():
+        raise TaskSetupError("the worker's data is a single file, so the job must not have the task parameter table", str(folder))
+    path = folder / relative
+    if not (path if path.is_dir() else path.parent).resolve().is_relative_to(folder.resolve()):
+        raise InvalidParameterError(_PARAMETER, pattern, allowed)
+    if not path.exists():
+        raise TaskSetupError(f"the worker has no table {relative}", f"searched {folder}")
+    return path
+
+
+def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
+    r"""Read a CSV or Parquet file, or a folder of them with the same columns.
+
+    The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see docs/tables.md.
+    Without one, empty cells, ``NA`` and ``?`` are missing, dates must be ISO 8601, and whatever is ambiguous is refused.
+
+    Parameters
+    ----------
+    path : Path or str
+        The file or the folder.
+    **settings
+        Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``, ``decimal``, ``thousands``, ``missing``,
+        ``missing_in``, ``default_missing``, ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
+
+    Returns
+    -------
+    polars.DataFrame
+        Missing values are null. The columns of a CSV file are Int64, Float64 (also if all are missing), Boolean, Date, Datetime or String.
+
+    Raises
+    ------
+    TableError
+        A ValueError: there is no table, it is ambiguous or does not fit its format, or the files have different columns.
+    ImportError
+        polars is not installed.
+
+    Examples
+    --------
+    >>> from pathlib import Path
+    >>> _ = Path("stays.csv").write_text("age;ward\n61;north\nNA;south\n")
+    >>> read_table("stays.csv", separator=";").rows()
+    [(61, 'north'), (None, 'south')]
+    """
+    try:
+        import polars as pl
+    except ImportError as error:
+        raise ImportError("reading tables needs polars; run pip install '.[tables]' in the FedCore checkout") from error
+
+    path = Path(path)
+    files = sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"}) if path.is_dir() else [path]
+    if not files:
+        raise TableError("the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file")
+    tables = {}
+    for file in files:
+        try:
+            tables[file] = _read_file(file, read_format(file, settings))
+        except (OSError, pl.exceptions.PolarsError) as error:
+            raise TableError("the table cannot be read", f"cannot read {file}: {str(error).splitlines()[0]}") from error
+    return _concatenate(tables)
+
+
+def _read_file(file: Path, declared: TableFormat) -> pl.DataFrame:
+    import polars as pl
+
+    from fedcore.tables.columns import convert_columns
+    from fedcore.tables.delimited import read_delimited
+
+    if file.suffix.lower() != ".parquet":
+        cells, separator = read_delimited(file, declared)
+        return convert_columns(file, cells, declared, separator)
+    if unused := [name for name in ("header", "columns", "separator", "encoding") if getattr(declared, name) not in {None, ()}]:
+        problem = f"{unused[0]} does not apply to Parquet files"
+        raise TableError(problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}")
+    return convert_columns(file, pl.read_parquet(file, glob=False), declared, None)
+
+
+def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
+    import polars as pl
+
+    (first, head), *others = tables.items()
+    if not others:
+        return head
+    for file, table in others:
+        if set(table.columns) != set(head.columns):
+            problem = "have different columns; use the path of one file"
+            raise TableError(f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}")
+    columns = []
+    for name in head.columns:
+        parts = [table[name] for table in tables.values()]
+        filled = [part for part in parts if part.count()] or parts[:1]
+        if len({(part.dtype.is_numeric(), part.dtype.is_temporal(), part.dtype == pl.Boolean) for part in filled}) > 1:
+            problem = "has different types in the files of the folder; set text, numbers or dates in format.yaml"
+            raise TableError(f"a column {problem}", f'{first.parent}: column "{name}" {problem}')
+        dtype = pl.concat([part.head(0).to_frame() for part in filled], how="vertical_relaxed").dtypes[0]
+        columns.append(pl.concat([part.cast(dtype) for part in parts], rechunk=True))
+    return pl.DataFrame(columns)

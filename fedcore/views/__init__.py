@@ -1,4 +1,0 @@
-"""Views of a running job for terminals, notebooks and browsers.
-
-Read `live_state` first: it turns a job's events into the state that the live views draw. `selection` picks the view that suits the output.
-"""

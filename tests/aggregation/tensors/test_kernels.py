@@ -1,0 +1,113 @@
+"""Tests that the compiled functions and numpy compute the same bits."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
+
+from fedcore.aggregation import exact_mean, exact_sum
+from fedcore.aggregation.tensors import dtypes
+from fedcore.aggregation.tensors.dtypes import DTYPES
+from fedcore.aggregation.tensors.kernels import LIBRARY, kernels, load
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
+from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.privacy.secure_aggregation import encoding, ring
+from fedcore.privacy.secure_aggregation.masks import Masks
+from fedcore.protocol.messages import FixedPointEncoding
+
+required = os.environ.get("CI") and shutil.which("cc")
+compiled = pytest.mark.skipif(kernels is None and not required, reason="the package was installed without a C compiler")
+
+
+@contextmanager
+def without_kernels():
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (dtypes, exact_mean, exact_sum, encoding, ring):
+            patch.setattr(module, "kernels", None)
+        yield
+
+
+@compiled
+def test_library_is_used():
+    assert kernels is not None
+
+
+@pytest.mark.parametrize("content", [None, b"", b"of another machine"], ids=["missing", "empty", "foreign"])
+def test_unusable_library_is_ignored(tmp_path, content):
+    if content is not None:
+        (tmp_path / LIBRARY).write_bytes(content)
+    assert load(tmp_path) is None
+
+
+@compiled
+@given(bits=arrays(np.uint32, st.integers(1, 200), elements=st.integers(0, 2**32 - 1)), start=st.integers(0, 130))
+def test_exponents_are_the_same(bits, start):
+    def exponents():
+        found = DTYPES["F32"].exponents(start + bits.size)
+        DTYPES["F32"].include(bits, start, found)
+        return found.tolist()
+
+    found = exponents()
+    with without_kernels():
+        assert exponents() == found
+
+
+@compiled
+@given(seed=st.integers(0, 2**32 - 1), spread=st.floats(0, 40), samples=st.lists(st.integers(1, 2**29 - 1), min_size=1, max_size=5))
+def test_versions_have_the_same_bytes(files, seed, spread, samples):
+    """An odd number of bytes before the weights, blocks of few and many magnitudes, zeros, and sums that need planes."""
+    random = np.random.default_rng(seed)
+
+    def tensors():
+        weights = random.normal(size=500) * np.exp(random.normal(size=500) * random.choice([0, spread / 4]))
+        weights[random.integers(0, 500, 100)] = 0
+        weights[64:128] *= random.integers(0, 2)
+        return {"odd": np.arange(3, dtype=np.int8), "w": weights.astype(np.float32)}
+
+    base, updates = tensors(), [tensors() for _ in samples]
+
+    def version():
+        return files.average(files.base(base), [files.update(update, n) for update, n in zip(updates, samples, strict=True)])
+
+    written = version()
+    with without_kernels():
+        assert version() == written
+
+
+@given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans())
+def test_packed_words_add_up_as_integers(pair, subtract):
+    def add():
+        words, packed = pair[0].copy(), memoryview(bytearray(5 * pair.shape[1]))
+        ring.pack(pair[1].copy(), 40, packed)
+        ring.add_packed(words, packed, 40, subtract=subtract)
+        return (words % 2**40).tolist()
+
+    expected = [(one - other if subtract else one + other) % 2**40 for one, other in pair.T.tolist()]
+    assert add() == expected
+    with without_kernels():
+        assert add() == expected
+
+
+@compiled
+@given(
+    st.sampled_from([st.floats(-9, 9, width=32), st.floats(width=32, allow_nan=False)]).flatmap(
+        lambda one: arrays("<f4", (2, 37), elements=one)
+    ),
+    st.sampled_from([32, 40, 64]),
+    st.integers(1, 1000),
+)
+def test_same_words_for_an_update(pair, width, samples):
+    layout = Layout((), 0, 0).replaced([Tensor("w", "F32", (37,), 0, 0)])
+    update = Update(*(ModelBytes(layout, memoryview(layout.encode() + values.tobytes())) for values in pair), samples)
+    sealed = encoding.SecureCodec(FixedPointEncoding(width=width, exact_bytes=0)).encode(update)
+    if isinstance(sealed, encoding.EncodedUpdate):
+        with without_kernels():
+            expected = sealed.mask(sealed.exponents, Masks([]))
+        assert sealed.mask(sealed.exponents, Masks([])) == expected

@@ -1,0 +1,97 @@
+"""The last words of a run."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedcore._util.process.log import log_event
+from fedcore.reporting.views.final_message import closing
+
+SUMMARY = {
+    "phase": "Succeeded",
+    "reason": "Completed",
+    "message": "",
+    "rounds_completed": 10,
+    "metrics": {"accuracy": 0.974, "loss": 0.081},
+    "duration_s": 19.8,
+    "quorum": {"required": 4, "rounds_with_quorum": 10},
+    "updates": {"accepted": 46, "late": 3, "duplicate": 0, "rejected": 0},
+    "worker_restarts": 1,
+    "coordinator_restarts": 0,
+}
+
+
+def test_a_run_that_succeeded(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run_dir = tmp_path / "runs" / "a"
+    run_dir.mkdir(parents=True)
+    (run_dir / "rounds.csv").touch()
+    (run_dir / "model.safetensors").touch()
+    assert closing({**SUMMARY, "run_dir": str(run_dir)}, ["fedcore init my-project"]) == [
+        "✔ Succeeded: 10 rounds in 19.8 s · accuracy 0.974 · loss 0.081 · quorum in 10 of 10 rounds · 3 late updates · 1 worker restart",
+        "  Metrics mean of sites: accuracy, loss",
+        "  Model   runs/a/model.safetensors",
+        "  Data    runs/a/  rounds.csv",
+        "  Next    fedcore init my-project",
+    ]
+
+
+def test_a_run_that_failed(tmp_path):
+    failed = {"phase": "Failed", "reason": "QuorumUnreachable", "message": "5 of 16 workers are gone for good", "metrics": None}
+    lines = closing({**SUMMARY, **failed, "rounds_completed": 1, "quorum": {"rounds_with_quorum": 1}, "run_dir": str(tmp_path)}, ["again"])
+    assert lines[0].startswith("✖ Failed: QuorumUnreachable after 1 round in 19.8 s · quorum in 1 of 1 round")
+    assert lines[1] == "  5 of 16 workers are gone for good"
+    assert lines[3] == f"  Logs    {tmp_path}/logs/"
+
+
+@pytest.mark.parametrize("at_exit", ["", "tracker: run closed\n" * 1000], ids=["silent", "output at exit"])
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_a_run_that_failed_by_an_error_in_the_task(tmp_path, monkeypatch, capsys, log_format, at_exit):
+    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
+    log_event("worker_ended", reason="crashed", exit_code=1, message="training failed: KeyError at task.py:3: '\"a\\b\"'\n" + "x" * 600)
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "worker-0.log").write_text('12:00:00 worker_ended reason=stopped exit_code=0 message="the job has ended"\n')
+    (tmp_path / "logs" / "worker-1.log").write_text("Traceback\n" + capsys.readouterr().err + at_exit)
+    failed = {"phase": "Failed", "reason": "TaskFailed", "message": "the task failed", "metrics": None, "run_dir": str(tmp_path)}
+    lines = closing({**SUMMARY, **failed}, [])
+    assert lines[2] == "  Error   worker-1: training failed: KeyError at task.py:3: '\"a\\b\"' " + "x" * 600
+
+
+def test_a_run_with_a_report(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rounds.csv").touch()
+    lines = closing({**SUMMARY, "run_dir": str(tmp_path)}, [], tmp_path / "report.html")
+    assert lines[2:] == ["  Report  report.html", "  Data    ./  rounds.csv"]
+
+
+def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_source(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "best.safetensors").touch()
+    selection = {"main_metric": "roc_auc", "best": {"round": 7, "metrics": {"roc_auc": 0.641}}, "metrics_pooled": ["roc_auc"]}
+    metrics = {"metrics": {"test_loss": 2e-5, "loss": 0.5, "roc_auc": 0.635}, "metrics_clients": 10, "evaluators": 1}
+    lines = closing({**SUMMARY, **selection, **metrics, "run_dir": str(tmp_path)}, [])
+    assert " s · roc_auc 0.635 · loss 0.500 · test_loss 2e-05 · " in lines[0]
+    assert lines[1:3] == [
+        "  Metrics pooled: roc_auc · mean of sites: loss · test set: test_loss · validated on 10 simulated clients",
+        "  Best    best.safetensors  roc_auc 0.641 in round 7",
+    ]
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_a_metric_that_a_worker_left_out_is_named(tmp_path, monkeypatch, capsys, log_format):
+    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
+    for name in ("auc", "my score", "auc"):
+        log_event("metric_dropped", at="warning", name=name, value=None)
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
+    assert closing({**SUMMARY, "run_dir": str(tmp_path)}, [])[1].startswith(
+        "  Warning worker-1 left out metrics at least once: auc, my score."
+    )
+
+
+@pytest.mark.parametrize(("best_round", "warns"), [(7, True), (10, False)])
+def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
+    (tmp_path / "state/worker-0").mkdir(parents=True)
+    (tmp_path / "state/worker-0/personal.pt").touch()
+    selection = {"main_metric": "loss", "best": {"round": best_round, "metrics": {"loss": 0.05}}, "run_dir": str(tmp_path)}
+    assert any("personal layers of that round are not kept" in line for line in closing(SUMMARY | selection, [])) == warns

@@ -1,0 +1,83 @@
+"""The live view's looks."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from rich.console import Console
+
+from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_view import LiveView, render, sparkline
+from support.events import make_event
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def drawn(board, width=120):
+    console = Console(width=width, color_system=None)
+    with console.capture() as capture:
+        console.print(render(board, "fedcore 0.1.0 · mnist", NOW, width))
+    return capture.get()
+
+
+def a_board(workers=3):
+    board = LiveState(rounds=10, required=2, workers={f"worker-{i}": WorkerStatus(f"worker-{i}") for i in range(workers)})
+    board.round, board.opened, board.accepted, board.completed = 7, NOW - timedelta(seconds=1.4), 1, 6
+    for version, value in ((5, 0.95), (6, 0.934)):
+        board.feed(make_event("evaluated", version=version, metrics={"loss": 0.25, "dice": value}, main_metric="dice", best_version=5))
+    return board
+
+
+def test_render_shows_round_and_workers():
+    board = a_board()
+    board.workers["worker-0"].state, board.workers["worker-0"].trip_s, board.workers["worker-0"].epochs = WorkerState.IN, 0.41, 6.0
+    board.workers["worker-2"].state, board.workers["worker-2"].note = WorkerState.EXITED, "exit 137, restart 1 of 3 in 8 s"
+    text = drawn(board)
+    assert "Round 7/10" in text
+    assert "1.4 s, 1 of 2 updates" in text
+    assert "dice 0.934 (v6)" in text
+    assert "best 0.950 (v5) · loss 0.250" in text
+    assert "worker-0    ● done" in text
+    assert "0.41 s  6.00 epochs" in text
+    assert "worker-2    ✕ lost      exit 137, restart 1 of 3 in 8 s" in text
+
+
+def test_render_shows_at_most_twenty_workers_worst_first():
+    board = a_board(1000)
+    board.workers["worker-999"].state = WorkerState.LOST
+    text = drawn(board)
+    assert "and 980 more" in text
+    assert text.index("worker-999") < text.index("worker-0 ")
+
+
+def test_render_fits_a_narrow_terminal():
+    assert all(len(line) <= 60 for line in drawn(a_board(), width=60).splitlines())
+
+
+def test_the_view_draws_what_it_was_told(capsys):
+    console = Console(width=120, force_terminal=True, color_system=None)
+    with LiveView(console, a_board(), "header") as view:
+        for _ in range(2):  # the second one is of a restarted coordinator
+            view.event(make_event("listening", url="http://127.0.0.1:8470", metrics="http://127.0.0.1:9464", version=None))
+        view.event(make_event("fault", kill="worker-1", round=7))
+        view.refresh()
+    shown = capsys.readouterr().out
+    assert shown.count("Live page: http://127.0.0.1:9464/\n") == 1
+    assert "killed worker-1 in round 7, as requested" in shown
+    assert "Round 7/10" in shown
+
+
+def test_workers_on_a_cluster_are_ready_or_wait_for_something():
+    board = a_board()
+    board.workers["worker-0"].state = WorkerState.READY
+    board.workers["worker-1"].state, board.workers["worker-1"].note = WorkerState.WAITING, "ImagePullFailed: no such image"
+    shown = drawn(board)
+    assert "worker-0    ● ready" in shown
+    assert "worker-1    ◌ waiting   ImagePullFailed: no such image" in shown
+
+
+def test_sparkline():
+    assert sparkline([]) == ""
+    assert sparkline([0.5]) == "▄"
+    assert sparkline([0.0, 0.5, 1.0]) == "▂▅█"
+    assert len(sparkline([float(i) for i in range(100)])) == 24
