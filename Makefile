@@ -4,7 +4,7 @@ VENV   ?= .venv
 BIN    := $(VENV)/bin
 EXAMPLES  := $(VENV)/examples
 FLOWER    := $(VENV)/flower
-# The versions of flwr that fedcore/integrations/flower/project.py accepts; the newest is last.
+# The versions of flwr that fedcore/integrations/flower/versions.py accepts; the newest is last.
 FLWR_VERSIONS := 1.40 1.41 1.42
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))

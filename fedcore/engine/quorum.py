@@ -1,11 +1,14 @@
-"""Quorum: how many updates a round needs, and how long a job may continue without enough workers."""
+"""Quorum: when a round closes, and how long a job may continue without enough workers."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from fedcore.protocol.reasons import Outcome
+
 if TYPE_CHECKING:
+    from fedcore.engine.round import Round
     from fedcore.spec import Quorum
 
 
@@ -22,6 +25,20 @@ def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     if quorum.grace_seconds is not None:
         return float(quorum.grace_seconds)
     return max(GRACE_FLOOR_SECONDS, GRACE_SHARE * quorum_took_seconds)
+
+
+def closing_outcome(current: Round, required: int, live: set[int], now: float) -> Outcome | None:
+    """Return the outcome if a round can close now, or None if it stays open.
+
+    It closes once it has ``required`` updates, and either the grace period is over or it waits for none of the ``live`` workers.
+    """
+    if current.accepted < required:
+        return None
+    missing = [one for index in live if (one := current.participants.get(index)) is not None and one.answered is None]
+    due = current.grace_at is not None and now >= current.grace_at
+    if not due and any(participant.waited_for for participant in missing):
+        return None
+    return Outcome.FULL if current.accepted == len(current.participants) else Outcome.QUORUM
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from fedcore.metrics.pooling import ClientMetrics, combine
-from fedcore.protocol.reasons import Outcome
 
 MAX_REJECTIONS = 2
 """After this many rejected updates, the round no longer waits for the worker."""
@@ -107,13 +106,3 @@ class Round:
             self.participants[index].answered = None
         self.counted.clear()
         self.first_accepted_at = self.quorum_at = self.grace_at = None
-
-    def outcome(self, required: int, live: set[int], now: float) -> Outcome | None:
-        """Return the outcome if the round can close now, or None if it stays open. ``live`` has the indexes of the live workers."""
-        if self.accepted < required:
-            return None
-        missing = [self.participants[i] for i in live if i in self.participants and self.participants[i].answered is None]
-        due = self.grace_at is not None and now >= self.grace_at
-        if missing and not due and any(participant.waited_for for participant in missing):
-            return None
-        return Outcome.FULL if self.accepted == len(self.participants) else Outcome.QUORUM

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore.engine import messages as msg
 from fedcore.engine import workload as wl
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
-from fedcore.engine.quorum import grace_seconds
+from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
 from fedcore.engine.state import Stage, rounded
 from fedcore.metrics.pooling import ClientMetrics
@@ -273,7 +273,7 @@ class TrainingRounds:
         if current.quorum_at is not None:
             grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
             current.grace_at = min(current.quorum_at + grace, state.deadline or now)
-            outcome = current.outcome(state.required, {worker.index for worker in state.members.live()}, now)
+            outcome = closing_outcome(current, state.required, {worker.index for worker in state.members.live()}, now)
             if outcome is not None and now >= self._evaluators.awaited_until:
                 return outcome
         if state.is_overdue(now):

@@ -11,8 +11,8 @@ from fedcore.spec.crd import JOBS as JOBS_CRD
 from fedcore.spec.crd import SITES as SITES_CRD
 from fedcore.spec.crd import definition_yaml
 from fedcore_operator.api.job import Job, parse_job
-from fedcore_operator.resources.pod_template import template_problems
 from fedcore_operator.resources.pods import dry_run_manifests
+from fedcore_operator.resources.template_merge import template_problems
 from support.operator_objects import SETTINGS
 from support.programs import leave_out
 from tests.cluster import modules

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.inspection import inspect_server_app
-from fedcore.integrations.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject, check_flwr_version
+from fedcore.integrations.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject
+from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.protocol.conflicts import EACH_REPLY, SECURE_AGGREGATION, SIMULATION, find_conflicts
 from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.spec import API_VERSION, KIND

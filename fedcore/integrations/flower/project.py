@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import tomllib
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -18,8 +16,6 @@ from fedcore.tasks.errors import InvalidParameterError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-OLDEST, NEWEST = (1, 40), (1, 42)
-"""Versions of flwr that are tested. Older ones need a version of cryptography that FedCore does not accept."""
 NODE_CONFIG = "node-config."
 """Prefix of the task parameters that go into ``node_config``."""
 EVALUATING_NODES, INITIAL_ARRAYS = "flower.evaluating-nodes", "flower.initial-arrays"
@@ -28,17 +24,6 @@ RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 2
 """A node's ID is its index plus `FIRST_NODE_ID`, because Flower reserves 1 for the server."""
 
 _TYPE_NAMES = {bool: "true or false", int: "a number", float: "a number"}
-
-
-def check_flwr_version() -> None:
-    """Raise `FlowerAppError` unless a tested version of Flower is installed."""
-    wanted = f"flwr>={OLDEST[0]}.{OLDEST[1]},<{NEWEST[0]}.{NEWEST[1] + 1}"
-    try:
-        version = metadata.version("flwr")
-    except metadata.PackageNotFoundError:
-        raise FlowerAppError(f'a Flower app needs Flower; install it with: pip install "{wanted}"') from None
-    if not OLDEST <= tuple(map(int, re.findall(r"\d+", version)[:2])) <= NEWEST:
-        raise FlowerAppError(f'flwr {version} is not supported; install a tested version with: pip install "{wanted}"')
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.legacy import WEIGHTED_BY, legacy_reply
-from fedcore.integrations.flower.project import FIRST_NODE_ID, FlowerProject, check_flwr_version
+from fedcore.integrations.flower.project import FIRST_NODE_ID, FlowerProject
 from fedcore.integrations.flower.records import (
     EVALUATION_PREFIX,
     RecordPacker,
@@ -22,6 +22,7 @@ from fedcore.integrations.flower.records import (
     unpack_records,
 )
 from fedcore.integrations.flower.server_app import Exchange, Finished, ServerRun
+from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.strategy import Done, Replies, Request, Strategy
 from fedcore.tasks.seeds import seeded
 

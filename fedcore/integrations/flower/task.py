@@ -6,7 +6,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.flower.errors import FlowerAppError
-from fedcore.integrations.flower.project import INITIAL_ARRAYS, FlowerProject, check_flwr_version
+from fedcore.integrations.flower.project import INITIAL_ARRAYS, FlowerProject
+from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import EntrypointError, TaskSetupError
 

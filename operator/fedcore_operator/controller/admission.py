@@ -17,7 +17,7 @@ from fedcore_operator.api.conditions import ConditionType, Reason, condition, en
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
-from fedcore_operator.resources.pod_template import template_problems
+from fedcore_operator.resources.template_merge import template_problems
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -21,9 +21,9 @@ from fedcore_operator.controller.restarts import describe_exit, earliest_start
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume, keeps_checkpoints
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies
-from fedcore_operator.resources.pod_template import strategic_merge, template_problems
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from fedcore_operator.resources.service import service
+from fedcore_operator.resources.template_merge import strategic_merge, template_problems
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

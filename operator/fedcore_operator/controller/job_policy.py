@@ -28,7 +28,7 @@ _VALUE_CHARS = 80
 def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
     """Return the forbidden settings in a job, one sentence each with the field, its value and the rule. Empty if the job is allowed.
 
-    `fedcore_operator.resources.pod_template.template_problems` must have found nothing.
+    `fedcore_operator.resources.template_merge.template_problems` must have found nothing.
     """
     if job.namespace == settings.operator_namespace:
         rule = "pods there could mount the key of the operator's certificate authority; choose another namespace"

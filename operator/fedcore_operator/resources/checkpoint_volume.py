@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
 from fedcore_operator.api.names import claim_name
-from fedcore_operator.resources.pod_template import strategic_merge
+from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source, new_claim
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from fedcore_operator.api.names import Role
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
-from fedcore_operator.resources.pod_template import strategic_merge
 from fedcore_operator.resources.project import add_project, shipped_weights
 from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
+from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
 from fedcore_operator.resources.worker_state import mounted_state_claim, state_claim

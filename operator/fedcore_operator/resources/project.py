@@ -8,7 +8,7 @@ from __future__ import annotations
 import posixpath
 from typing import TYPE_CHECKING
 
-from fedcore_operator.resources.pod_template import strategic_merge
+from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job

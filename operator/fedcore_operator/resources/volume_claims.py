@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore_operator.resources.metadata import Manifest, child_metadata
-from fedcore_operator.resources.pod_template import strategic_merge
+from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec import DataEntry, parse_indexes
-from fedcore_operator.resources.pod_template import strategic_merge
+from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 
 if TYPE_CHECKING:

@@ -33,8 +33,8 @@ from fedcore_operator.controller.events import create_failure_event
 from fedcore_operator.controller.observation import CreateFailure
 from fedcore_operator.errors import ApiRequestError
 from fedcore_operator.resources.metadata import is_applied
-from fedcore_operator.resources.pod_template import strategic_merge
 from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secret
+from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping

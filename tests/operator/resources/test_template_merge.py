@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore_operator.resources.pod_template import strategic_merge, template_problems
+from fedcore_operator.resources.template_merge import strategic_merge, template_problems
 from support.operator_objects import make_spec
 
 
