@@ -264,7 +264,7 @@ class JobRule(Model):
         if not offer.masked:
             return ["it would not use secure aggregation"] if self.needs_secure_aggregation else []
         if offer.cohort is None:
-            return ["its hub does not name the other sites; the organizer has to upgrade FedCore"]
+            return ["its hub does not name the other sites"]
         if requires_all_members(self.members, len(offer.cohort.sites)):
             owners = {index: site.name for site in offer.cohort.sites for index in site.indexes}
             if problem := explain_partial_sums(offer.cohort.workers, offer.cohort.per_round, owners):

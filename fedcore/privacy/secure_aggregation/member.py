@@ -6,10 +6,10 @@ import hashlib
 import struct
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from cryptography.exceptions import InvalidTag
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
 from fedcore.privacy.secure_aggregation.history import UPDATES, SumHistory
@@ -51,13 +51,6 @@ class MemberState(Message):
     """For each run, the number of the last rollback that this worker has accepted."""
     draws: Mapping[str, tuple[int | None, int]] = Field(default_factory=dict)
     """`Trust.draw` for each run. If it changed after a restart, the same update could end up in the sums of two groups."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _drop_older_keys(cls, value: Any) -> Any:
-        """Keys of the first format are of no use, but the rounds that were signed still count."""
-        is_older = isinstance(value, dict) and "width" in (value.get("context") or ())
-        return {name: value[name] for name in ("signed_rounds", "draws") if name in value} if is_older else value
 
 
 @dataclass(frozen=True, slots=True)

@@ -247,11 +247,6 @@ def test_a_sum_of_empty_updates_does_not_restrict_the_next(members):
     assert members.all[0].required_members(context(2)) == ()
 
 
-def test_the_state_of_the_first_format_keeps_its_signed_rounds():
-    older = '{"context": {"run": "run", "round": 3, "width": 40}, "signed": "text", "signed_rounds": {"run": 3}}'
-    assert MemberState.model_validate_json(older) == MemberState(signed_rounds={"run": 3})
-
-
 def test_statistics_that_overlap_have_one_set_of_holders(masking):
     """Otherwise, recall among three and F1 among four would reveal the counts of the fourth."""
     own = {name_statistic(function.__name__, one := function([0, 1, 1], [1, 1, 0])): one for function in (metrics.f1, metrics.recall)}
