@@ -5,6 +5,7 @@ import pytest
 from tests.reference.compare import check, check_seed, run
 from tests.reference.jobs import LONG_RUN, SHORT_RUN, Faults, Scenario, draw, expand
 from tests.reference.mutations import MUTATIONS, find
+from tests.reference.regressions import REGRESSIONS
 from tests.support.mutations import REPOSITORY
 
 _BATCH = 100
@@ -15,9 +16,9 @@ def test_job_equals_the_reference(seed):
     check_seed(seed)
 
 
-@pytest.mark.parametrize("seed", [1524, 1637, 1794, 2435, 3616, 4060])
-def test_job_that_once_differed_equals_the_reference(seed):
-    check_seed(seed)
+@pytest.mark.parametrize("scenario", REGRESSIONS, ids=lambda scenario: scenario.seed)
+def test_job_that_once_differed_equals_the_reference(scenario):
+    check(scenario)
 
 
 @pytest.mark.long
