@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from fedcore.sites.invitation import Invitation
 
+_STATISTICS = "fedcore.tasks.statistics"
 _HEADER = "# What this site allows; anything else is refused. FedCore's docs/sites.md explains all fields.\n"
 
 
@@ -102,7 +103,8 @@ def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path
     rule |= {"name": offer.name, "approval": "each" if rule.get("approval") == "each" else "once", "entrypoint": offer.entrypoint}
     rule["parameters"] = {name: [value] if value == "any" else value for name, value in offer.parameters.items()}
     rule["limits"] = {**rule.get("limits", {}), "epochs": offer.epochs, "rounds": offer.rounds}
-    if methods := {name: rule.get("methods", {}).get(name, {}) for name in offer.methods if name != "train"}:
+    methods = {name: rule.get("methods", {}).get(name, {}) for name in offer.methods if name != "train"}
+    if methods and not offer.entrypoint.startswith(_STATISTICS):  # the rule for statistics allows its method, whatever the reply's size
         rule["methods"] = rule.get("methods", {}) | methods
     rule |= {"secureAggregation": "required"} if offer.masked else {}
     rule |= {"evaluateOnly": True} if offer.evaluate_only else {}
@@ -120,6 +122,6 @@ def _find_problems(policy: SitePolicy, offer: Offer, expected: ExpectedCode) -> 
         return [str(error)]
     decision = decide(policy, offer, project.sha256, None, started=0, deviated=0)
     problems = [decision.why if decision.state == "refused" else find_difference(expected, code)]
-    if offer.entrypoint.startswith("fedcore.tasks.statistics") and (rule := policy.rule(offer.name)) and rule.statistics is None:
+    if offer.entrypoint.startswith(_STATISTICS) and (rule := policy.rule(offer.name)) and rule.statistics is None:
         problems.append("the policy must list the columns that may be described (docs/statistics.md)")
     return [problem for problem in problems if problem]

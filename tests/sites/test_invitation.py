@@ -6,6 +6,7 @@ from contextlib import chdir
 from pathlib import Path
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from fedcore.cli.init import init, templates
@@ -194,3 +195,13 @@ def test_a_gateway_can_be_the_hub(tmp_path):
     assert (hub.key, hub.ca_file.read_text()) == (OTHER_KEY, authority.read_text())
     assert not list(Path("hub").glob("*.key"))
     assert "kubectl apply -f hub/job.yaml" in refused("serve")
+
+
+def test_joining_a_statistics_job_sets_no_limit_that_many_columns_would_exceed():
+    Path("study").mkdir()
+    shutil.copy(Path(__file__).parents[2] / "examples/statistics.yaml", "study/job.yaml")
+    job = yaml.safe_load(Path("study/job.yaml").read_text())
+    Path("study/job.yaml").write_text(json.dumps(job | {"metadata": {"name": "study"}, "spec": job["spec"] | {"workers": {}}}))
+    site(*INVITE)
+    site(*JOIN, "a", folder="a", code=1)  # the site has yet to list its columns
+    assert read_policy(Path("a/site.yaml")).rule("study").methods == {}
