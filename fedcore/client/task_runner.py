@@ -104,7 +104,7 @@ class TaskRunner:
             log=lambda line: log_event("task", message=line),
             private=welcome.privacy is not None if trains else bool(welcome.trained_privately),
         )
-        with self._user_code("creating the task"), creating_task(context), self._seeded("create"):
+        with self._user_code("creating the task"), creating_task(context), seeded("create", *self._seeds, secret=self._secret):
             self._task = create_task(context)
             counts = self._task.samples() if trains else 0, self._task.eval_samples() if hasattr(self._task, "eval_samples") else 0
             samples, eval_samples = (1 if count is None else int(count) for count in counts)
@@ -276,7 +276,7 @@ class TaskRunner:
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             return read_evaluation(self._task.evaluate(weights))  # type: ignore[attr-defined]  # ordered only from tasks that have it
 
-    def _seeded(self, *call: object, inputs: Sequence[object] = ()) -> AbstractContextManager[None]:
+    def _seeded(self, *call: object, inputs: Sequence[object]) -> AbstractContextManager[None]:
         return seeded(*call, *self._seeds, secret=self._secret, inputs=[*inputs, self.state])
 
     @contextmanager

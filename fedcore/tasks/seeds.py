@@ -49,7 +49,7 @@ def draws_privacy_noise() -> bool:
 
 
 @contextmanager
-def seeded(*parts: object, secret: SeedSecret | None = None, inputs: Sequence[object] = ()) -> Iterator[None]:
+def seeded(*parts: object, secret: SeedSecret | None = None, inputs: Sequence[object] | None = None) -> Iterator[None]:
     """Seed the global generators of Python, numpy and PyTorch for a call of user code, even if only that call imports PyTorch.
 
     Parameters
@@ -58,9 +58,10 @@ def seeded(*parts: object, secret: SeedSecret | None = None, inputs: Sequence[ob
         Identify the call, such as its kind, the job's seed and the round.
     secret : SeedSecret, optional
         Defaults to that of the enclosing block. Without any, the seed is always public.
-    inputs : sequence
+    inputs : sequence, optional
         What the call computes from: buffers, dicts of arrays of any shape and dtype, and values with a stable ``repr``. Only a secret
-        seed depends on them.
+        seed depends on them. Leave them out for a call that only sets something up, such as a data split. It draws no noise, so its seed
+        does not depend on what has been imported.
     """
     seeder = _Seeder(parts, secret or current_secret(), inputs)
     seeder.seed()
@@ -84,10 +85,23 @@ def current_secret() -> SeedSecret | None:
     return None if seeder is None else seeder.secret
 
 
-def restore_secret_seed() -> bool:
-    """Seed the generators again if the enclosing `seeded` block has a secret seed, and return whether it has."""
+@contextmanager
+def keeping_seed() -> Iterator[None]:
+    """Keep an import from seeding the generators, in a block whose numbers must follow from a seed that was just set."""
     seeder = _SEEDER.get()
-    if seeder is None or seeder.key is None:
+    if seeder is not None:
+        seeder.paused = True
+    try:
+        yield
+    finally:
+        if seeder is not None:
+            seeder.paused = False
+
+
+def restore_secret_seed() -> bool:
+    """Seed the generators again if the enclosing `seeded` block needs a secret seed, and return whether it does."""
+    seeder = _SEEDER.get()
+    if seeder is None or not seeder.is_secret:
         return False
     seeder.seed()
     return True
@@ -96,16 +110,21 @@ def restore_secret_seed() -> bool:
 class _Seeder(MetaPathFinder):
     """Seeds the generators for one call. As an import hook, it seeds PyTorch once imported, and switches to the secret seed if needed."""
 
-    def __init__(self, parts: Sequence[object], secret: SeedSecret | None, inputs: Sequence[object]) -> None:
+    def __init__(self, parts: Sequence[object], secret: SeedSecret | None, inputs: Sequence[object] | None) -> None:
         self._name, self.secret, self._inputs = "".join(f"{part}:" for part in parts), secret, inputs
         self._public = int.from_bytes(hashlib.sha256(self._name.encode()).digest()[:8])
-        self.key: bytes | None = None
+        self._key: bytes | None = None
         """The secret seed, once it is in use."""
+        self.paused = False
+
+    @property
+    def is_secret(self) -> bool:
+        return self.secret is not None and (self.secret.always or (self._inputs is not None and draws_privacy_noise()))
 
     def seed(self) -> None:
-        if self.key is None and self.secret is not None and (self.secret.always or draws_privacy_noise()):
-            self.key = _digest([self.secret.read(), self._name, *self._inputs])
-        if self.key is None:
+        if self._key is None and self.secret is not None and self.is_secret:
+            self._key = _digest([self.secret.read(), self._name, *(self._inputs or ())])
+        if self._key is None:
             random.seed(self._public)
             np.random.seed(self._public % 2**32)  # noqa: NPY002 - the generator that tasks and libraries draw from by default
         else:
@@ -114,22 +133,23 @@ class _Seeder(MetaPathFinder):
         self._seed_torch()
 
     def _derive(self, purpose: str, size: int) -> bytes:
-        assert self.key is not None
-        return hashlib.shake_256(self.key + purpose.encode()).digest(size)
+        assert self._key is not None
+        return hashlib.shake_256(self._key + purpose.encode()).digest(size)
 
     def _seed_torch(self) -> None:
         if (torch := sys.modules.get("torch")) is None:
             return
-        seed = self._public if self.key is None else int.from_bytes(self._derive("gpu", 8))
+        seed = self._public if self._key is None else int.from_bytes(self._derive("gpu", 8))
         # Without a GPU, `torch.manual_seed` takes as long as a small batch, because it records a traceback for the GPU's later start.
         (torch if _has_gpu(torch) else torch.default_generator).manual_seed(seed)
-        if self.key is not None:  # the CPU's generator has used only 32 bits of that seed
+        if self._key is not None:  # the CPU's generator has used only 32 bits of that seed
             state = torch.default_generator.get_state()
             state.numpy()[_TORCH_WORDS].view(np.uint64)[:] = np.frombuffer(self._derive("torch", 4 * 624), "<u4")
             torch.default_generator.set_state(state)
 
     def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        needs_secret = fullname in _NOISE_LIBRARIES and self.secret is not None and self.key is None
+        may_switch = self.secret is not None and self._inputs is not None and self._key is None and not self.paused
+        needs_secret = may_switch and fullname in _NOISE_LIBRARIES
         spec = PathFinder.find_spec(fullname, path, target) if fullname == "torch" or needs_secret else None
         if spec is not None and spec.loader is not None and spec.origin is not None:
             execute = spec.loader.exec_module

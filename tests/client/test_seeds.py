@@ -90,6 +90,32 @@ def test_a_torch_task_keeps_the_secret_seed(library, tmp_path):
     assert noise("a") == noise("a") != noise("b")
 
 
+@pytest.mark.parametrize("late", [False, True], ids=["imported before", "imported meanwhile"])
+def test_a_library_changes_neither_the_data_split_nor_the_module(library, tmp_path, late):
+    def module():
+        __import__(library)
+        drawn.append(torch.rand(()).item())
+        return torch.nn.Linear(1, 1, bias=False)
+
+    def task(_context):
+        drawn.append(random.random())
+        return TorchTask(
+            module=module,
+            optimizer=lambda parameters: torch.optim.SGD(parameters, lr=1),
+            loss=lambda output, _: (output * torch.randn(())).sum(),
+            train_data=(torch.ones(1, 1), torch.ones(1)),
+        )
+
+    runs = []
+    for folder in "ab":
+        drawn = []
+        sys.modules.pop(library, None) if late else __import__(library)
+        update = bytes(train(start(task, tmp_path / folder), {"weight": np.zeros((1, 1), np.float32)}).body)
+        runs.append((drawn, update))
+    assert runs[0][0] == runs[1][0]
+    assert runs[0][1] != runs[1][1], "the noise is still secret"
+
+
 def test_a_secret_seed_is_not_one_of_the_few_that_an_integer_gives():
     with seeded(1, secret=SeedSecret(lambda: "secret", always=True)):
         states = np.random.get_state()[1], torch.get_rng_state()[24:].numpy().view(np.uint64)  # noqa: NPY002

@@ -25,7 +25,7 @@ from fedcore._util.process.log import log_event
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.progress import report_progress
-from fedcore.tasks.seeds import restore_secret_seed
+from fedcore.tasks.seeds import keeping_seed, restore_secret_seed
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
 from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
@@ -458,7 +458,8 @@ class TorchTask:
     def _new_module(self) -> nn.Module:
         """Create a module whose memory is returned to the system when it is freed."""
         _map_blocks(1 << 20)
-        module = self._make_module()
+        with keeping_seed():  # the factory may import Opacus
+            module = self._make_module()
         largest = max(
             (tensor.numel() * tensor.element_size() for tensor in module.parameters()), default=0
         )  # Debian's PyTorch has no nbytes
