@@ -107,9 +107,14 @@ def test_the_overview_of_a_module_lists_its_names(module):
 @pytest.mark.parametrize("module", MODULES_WITH_EXAMPLES)
 def test_examples_in_docstrings(module, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    result = doctest.testmod(import_module(module), verbose=False, optionflags=doctest.NORMALIZE_WHITESPACE)
-    assert result.attempted > 0
-    assert result.failed == 0
+    public = {name for one in PUBLIC_MODULES for name in import_module(one).__all__}
+    runner = doctest.DocTestRunner(verbose=False, optionflags=doctest.NORMALIZE_WHITESPACE)
+    for test in doctest.DocTestFinder().find(import_module(module)):
+        if test.name.removeprefix(f"{module}.").partition(".")[0] in public:
+            test.globs = {"__name__": "__main__"}  # users paste these examples, so they must import what they need
+        runner.run(test)
+    assert runner.tries > 0
+    assert runner.failures == 0
 
 
 def test_documentation_and_examples_import_only_public_names():

@@ -45,6 +45,7 @@ def mean(values: ArrayLike) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import mean
     >>> (mean([1.0, 2.0]) + mean([6.0])).value()
     3.0
     """
@@ -67,6 +68,7 @@ def ratio(numerator: float, denominator: float) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import ratio
     >>> (ratio(1, 2) + ratio(0, 8)).value()
     0.1
     """
@@ -88,6 +90,7 @@ def total(value: float) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import total
     >>> (total(2) + total(3)).value()
     5.0
     """
@@ -122,6 +125,7 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
 
     Examples
     --------
+    >>> from fedcore.metrics import accuracy
     >>> accuracy([0, 1, 1, 0], [-2.0, 0.5, -0.1, -1.0], from_logits=True).value()
     0.75
     """
@@ -156,6 +160,7 @@ def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None 
 
     Examples
     --------
+    >>> from fedcore.metrics import precision
     >>> precision([0, 1, 0], [1, 1, 0]).value()
     0.5
     """
@@ -189,6 +194,7 @@ def recall(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = N
 
     Examples
     --------
+    >>> from fedcore.metrics import recall
     >>> recall([0, 1, 0], [1, 1, 0]).value()
     1.0
     """
@@ -222,6 +228,7 @@ def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None,
 
     Examples
     --------
+    >>> from fedcore.metrics import f1
     >>> round(f1([0, 1, 0], [1, 1, 0]).value(), 3)
     0.667
     """
@@ -255,6 +262,7 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
 
     Examples
     --------
+    >>> from fedcore.metrics import confusion_matrix
     >>> confusion_matrix([0, 1, 0], [1, 1, 0]).detail()["matrix"]
     [[1, 1], [0, 1]]
     """
@@ -294,6 +302,7 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     --------
     Each site ranks its own records perfectly, but the pooled ranking has an error:
 
+    >>> from fedcore.metrics import roc_auc
     >>> first = roc_auc([0, 1], [0.1, 0.3], from_logits=False)
     >>> second = roc_auc([0, 1], [0.6, 0.9], from_logits=False)
     >>> first.value(), second.value(), (first + second).value()
@@ -327,6 +336,7 @@ def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: boo
 
     Examples
     --------
+    >>> from fedcore.metrics import average_precision
     >>> average_precision([0, 1], [0.8, 0.4], from_logits=False).value()
     0.5
     """
@@ -361,6 +371,7 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
 
     Examples
     --------
+    >>> from fedcore.metrics import calibration
     >>> calibration([0, 1], [0.75, 0.75], from_logits=False).value()
     0.25
     """
@@ -416,6 +427,7 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
 
     Examples
     --------
+    >>> from fedcore.metrics import dice
     >>> dice([[0, 1, 1, 0]], [[0, 0, 1, 1]]).value()
     0.5
     """
@@ -455,6 +467,7 @@ def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import perplexity
     >>> round(perplexity([[3]], [[[0.0, 0.0, 0.0, 0.0]]]).value(), 6)
     4.0
     """
@@ -490,6 +503,7 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import rmse
     >>> rmse([1.0, 2.0], [4.0, 5.0]).value()
     3.0
     """
@@ -517,6 +531,7 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
 
     Examples
     --------
+    >>> from fedcore.metrics import r2
     >>> r2([1.0, 2.0, 3.0], [1.0, 2.0, 4.0]).value()
     0.5
     """

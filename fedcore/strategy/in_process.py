@@ -73,6 +73,7 @@ def run_in_process(
 
     Examples
     --------
+    >>> from fedcore.strategy import run_in_process
     >>> import numpy as np
     >>> from fedcore.strategy import Done, Request, Strategy
     >>> from fedcore.tasks import client_method

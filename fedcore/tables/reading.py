@@ -90,6 +90,7 @@ def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
 
     Examples
     --------
+    >>> from fedcore.tasks import read_table
     >>> from pathlib import Path
     >>> _ = Path("stays.csv").write_text("age;ward\n61;north\nNA;south\n")
     >>> read_table("stays.csv", separator=";").rows()

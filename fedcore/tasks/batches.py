@@ -35,6 +35,7 @@ class Batches:
 
     Examples
     --------
+    >>> from fedcore.tasks import Batches
     >>> [len(batch) for batch in Batches(samples=100, batch_size=30, epochs=1.5, seed=7)]
     [30, 30, 30, 10, 30, 30]
     """

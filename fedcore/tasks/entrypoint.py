@@ -140,6 +140,7 @@ def checked_by(check: Callable[[Context], object]) -> Callable[[Entrypoint], Ent
 
     Examples
     --------
+    >>> from fedcore.tasks import checked_by
     >>> from fedcore.tasks import Parameters
     >>> def learning_rate(context):
     ...     return Parameters(context.parameters).number("learningRate", 0.1, above=0)

@@ -28,6 +28,7 @@ def client_method(method: _Method) -> _Method:
 
     Examples
     --------
+    >>> from fedcore.tasks import client_method
     >>> import numpy as np
     >>> class Site:
     ...     def samples(self):

@@ -26,6 +26,7 @@ class Parameters:
 
     Examples
     --------
+    >>> from fedcore.tasks import Parameters
     >>> parameters = Parameters({"learningRate": "0.1", "momentun": "0.9"})
     >>> parameters.number("learningRate", 0.01, above=0)
     0.1

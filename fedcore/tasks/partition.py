@@ -144,6 +144,7 @@ def parse_partition(text: str) -> Partition:
 
     Examples
     --------
+    >>> from fedcore.tasks import parse_partition
     >>> import numpy as np
     >>> labels = np.array([0, 1, 0, 1, 0, 1])
     >>> own = parse_partition("shards(1)").share(labels, samples=6, index=0, replicas=2, seed=0)
@@ -190,6 +191,7 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
 
     Examples
     --------
+    >>> from fedcore.tasks import partition_by_column
     >>> [rows.tolist() for rows in partition_by_column(["Oslo", "Bern", "Oslo", "Graz"], replicas=3)]
     [[1], [3], [0, 2]]
     """
@@ -249,6 +251,7 @@ def evaluation_share(samples: int, *, index: int, replicas: int) -> Indices:
 
     Examples
     --------
+    >>> from fedcore.tasks import evaluation_share
     >>> evaluation_share(10, index=1, replicas=4).tolist()
     [1, 5, 9]
     """

@@ -407,6 +407,7 @@ class Evaluated:
 
     Examples
     --------
+    >>> from fedcore.tasks import Evaluated
     >>> from fedcore import metrics
     >>> Evaluated(samples=4, metrics={"loss": 0.3, "accuracy": metrics.accuracy([0, 1, 1, 0], [0, 1, 0, 0])})
     Evaluated(samples=4, metrics={'loss': 0.3, 'accuracy': 0.75})

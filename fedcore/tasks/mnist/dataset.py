@@ -89,6 +89,7 @@ def load_mnist(dataset: str = "shipped", data_dir: Path | None = None) -> Mnist:
 
     Examples
     --------
+    >>> from fedcore.tasks.mnist import load_mnist
     >>> load_mnist().train.images.shape[1:]
     (28, 28)
     """

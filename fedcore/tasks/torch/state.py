@@ -52,6 +52,7 @@ def from_state(module: nn.Module, names: Iterable[str] | None = None) -> Weights
 
     Examples
     --------
+    >>> from fedcore.tasks import from_state
     >>> import torch
     >>> {name: array.shape for name, array in from_state(torch.nn.Linear(3, 2)).items()}
     {'weight': (2, 3), 'bias': (2,)}
@@ -86,6 +87,7 @@ def to_state(module: nn.Module, weights: Weights, *, partial: bool = False) -> N
 
     Examples
     --------
+    >>> from fedcore.tasks import to_state
     >>> import numpy as np
     >>> import torch
     >>> module = torch.nn.Linear(3, 2)
