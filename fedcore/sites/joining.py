@@ -13,7 +13,7 @@ from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_k
 from fedcore.sites.approved_files import read_approved_files
 from fedcore.sites.invitation import Reply
 from fedcore.sites.offers import ExpectedCode, Offer
-from fedcore.sites.policy import SitePolicy, read_policy
+from fedcore.sites.policy import STATISTICS, SitePolicy, read_policy
 from fedcore.sites.runner import decide
 from fedcore.sites.same_code import find_difference, read_code
 from fedcore.spec.loading import load_settings
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from fedcore.sites.invitation import Invitation
 
-_STATISTICS = "fedcore.tasks.statistics"
 _HEADER = "# What this site allows; anything else is refused. FedCore's docs/sites.md explains all fields.\n"
 
 
@@ -104,7 +103,7 @@ def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path
     rule["parameters"] = {name: [value] if value == "any" else value for name, value in offer.parameters.items()}
     rule["limits"] = {**rule.get("limits", {}), "epochs": offer.epochs, "rounds": offer.rounds}
     methods = {name: rule.get("methods", {}).get(name, {}) for name in offer.methods if name != "train"}
-    if methods and not offer.entrypoint.startswith(_STATISTICS):  # the rule for statistics allows its method, whatever the reply's size
+    if methods and not offer.entrypoint.startswith(STATISTICS):  # the rule for statistics allows its method, whatever the reply's size
         rule["methods"] = rule.get("methods", {}) | methods
     rule |= {"secureAggregation": "required"} if offer.masked else {}
     rule |= {"evaluateOnly": True} if offer.evaluate_only else {}
@@ -122,6 +121,6 @@ def _find_problems(policy: SitePolicy, offer: Offer, expected: ExpectedCode) -> 
         return [str(error)]
     decision = decide(policy, offer, project.sha256, None, started=0, deviated=0)
     problems = [decision.why if decision.state == "refused" else find_difference(expected, code)]
-    if offer.entrypoint.startswith(_STATISTICS) and (rule := policy.rule(offer.name)) and rule.statistics is None:
+    if offer.entrypoint.startswith(STATISTICS) and (rule := policy.rule(offer.name)) and rule.statistics is None:
         problems.append("the policy must list the columns that may be described (docs/statistics.md)")
     return [problem for problem in problems if problem]

@@ -49,6 +49,7 @@ REFUSED = str(PublicCause.POLICY)
 _TOO_FEW_SAMPLES = "it has fewer samples than data.minSamples in the policy"
 """Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved again."""
 REGRESSION, BOOSTING = "fedcore.models.regression:task", "fedcore.models.boosting:BoostingTask"
+STATISTICS = "fedcore.tasks.statistics"
 _SUMS = "sums"
 """The method of `fedcore.tasks.statistics`."""
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
@@ -223,7 +224,7 @@ class JobRule(Model):
 
     def check_methods(self, methods: Iterable[str]) -> list[str]:
         """Return the policy violations in the methods that the job's strategy may call."""
-        allowed = {"train", *self.methods, *(() if self.statistics is None else [_SUMS])}
+        allowed = {"train", *self.methods, *([_SUMS] if self.statistics is not None or self.entrypoint.startswith(STATISTICS) else [])}
         return [f"it may call {name}(), which is not listed under methods" for name in methods if name not in allowed]
 
     def check_work(self, epochs: float, last_round: int) -> list[str]:

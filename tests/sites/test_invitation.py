@@ -203,5 +203,5 @@ def test_joining_a_statistics_job_sets_no_limit_that_many_columns_would_exceed()
     job = yaml.safe_load(Path("study/job.yaml").read_text())
     Path("study/job.yaml").write_text(json.dumps(job | {"metadata": {"name": "study"}, "spec": job["spec"] | {"workers": {}}}))
     site(*INVITE)
-    site(*JOIN, "a", folder="a", code=1)  # the site has yet to list its columns
+    assert "not listed under methods" not in site(*JOIN, "a", folder="a")
     assert read_policy(Path("a/site.yaml")).rule("study").methods == {}
