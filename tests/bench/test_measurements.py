@@ -88,7 +88,7 @@ def test_the_numpy_job_needs_no_torch(tmp_path):
         (block / name).mkdir(parents=True)
         (block / name / "__init__.py").write_text("raise ImportError('not installed')\n")
     command = [FEDCORE, "run", str(ROOT / "examples" / "numpy.yaml"), "--run-dir", str(tmp_path / "run"), "--json", "-q"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=50, env={**os.environ, "PYTHONPATH": str(block)})
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, env={**os.environ, "PYTHONPATH": str(block)})
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["metrics"]["accuracy"] >= 0.9
 

@@ -97,7 +97,7 @@ def test_devices_count_as_if_they_were_workers_of_a_masked_job(plant):
     np.testing.assert_allclose(job.result(), [2 * 3 * step, 2 * 4 * step], rtol=1e-6)
     assert job.samples() == [201, 201]
     assert [one["samples"] for one in job.coordinator.events("evaluated")] == [40] * 3, "the initial model, and that of each round"
-    assert [process.wait(timeout=30) for process in job.processes] == [0] * 5
+    assert [process.wait(timeout=HANG_SECONDS) for process in job.processes] == [0] * 5
 
 
 @pytest.mark.slow
@@ -157,9 +157,9 @@ def test_a_device_cannot_download_the_mean(plant):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "exit_code", "told"),
-    [("", 1, "its devices have failed: StartupDeadlineExceeded"), ("  privacy: {epsilon: 3}\n", 2, "or differential privacy")],
+    [("", 1, "its devices have failed: StartupDeadlineExceeded"), ("  privacy: {epsilon: 3}\n", 2, "passes the work on to its devices")],
 )
 def test_the_coordinator_learns_why_a_relay_ends(plant, more, exit_code, told):
     job = plant(2, more, "percent: 50")
-    assert job.relay(2, "--startup-deadline-seconds", 1).process.wait(timeout=30) == exit_code
+    assert job.relay(2, "--startup-deadline-seconds", 1).process.wait(timeout=HANG_SECONDS) == exit_code
     assert job.coordinator.events("worker_left")[0]["reason"].endswith(told)

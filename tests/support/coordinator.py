@@ -24,6 +24,7 @@ import psutil
 from fedcore.protocol.auth.tokens import make_token
 from support import warm
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class Coordinator:
 
     def rest_of_log(self):
         """All that a process which has ended has logged."""
-        self.process.wait(timeout=20)
+        self.process.wait(timeout=HANG_SECONDS)
         self.reader.join(timeout=20)
         return self.log
 

@@ -14,6 +14,7 @@ from urllib.parse import quote, urlencode
 
 import yaml
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 
 if TYPE_CHECKING:
@@ -50,10 +51,10 @@ class Server:
     def stop(self) -> None:
         self.process.terminate()
         try:
-            self.process.wait(timeout=20)
+            self.process.wait(timeout=HANG_SECONDS)
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(timeout=20)
+            self.process.wait(timeout=HANG_SECONDS)
         self._reader.join(timeout=20)
         self.process.stderr.close()
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from support.limits import HANG_SECONDS
 from support.programs import program
 
 if TYPE_CHECKING:
@@ -74,7 +75,9 @@ class Scrape:
 
     def assert_clean(self) -> None:
         """``promtool check metrics`` has nothing to say."""
-        done = subprocess.run([program("promtool"), "check", "metrics"], input=self.text, text=True, capture_output=True, timeout=30)
+        done = subprocess.run(
+            [program("promtool"), "check", "metrics"], input=self.text, text=True, capture_output=True, timeout=HANG_SECONDS
+        )
         assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

@@ -10,11 +10,13 @@ import sys
 
 import pytest
 
+from support.limits import HANG_SECONDS
+
 pytestmark = pytest.mark.slow
 
 
 def wait_for_exit(process):
-    _, log = process.communicate(timeout=30)
+    _, log = process.communicate(timeout=HANG_SECONDS)
     return process.returncode, log
 
 
