@@ -18,6 +18,8 @@ from fedcore.coordinator.server.limits import Limits
 from fedcore.protocol.run_files import SPOOL
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
 
+pytestmark = pytest.mark.slow
+
 WORKERS = Limits().upload_slots + 2
 VALUES = 9_000_000
 """More than the spool keeps in memory."""
@@ -92,7 +94,6 @@ def assert_counted(upload):
         assert (load(connection.getresponse().read())["weight"] == load(upload.body)["weight"]).all()
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.parametrize("size", [3, 1001, 600_003])
 def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_waits_for_more(workers, size):
@@ -104,7 +105,6 @@ def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_
     assert_counted(upload)
 
 
-@pytest.mark.slow
 def test_a_short_part_is_kept_as_far_as_it_has_arrived(workers):
     upload = update(workers[0])
     with closing(upload.begin("PATCH", 100, Upload_Offset=0, Upload_Length=len(upload.body))) as connection:
@@ -190,7 +190,6 @@ def large(tmp_path):
     yield from open_round(tmp_path, 2, VALUES)
 
 
-@pytest.mark.slow
 def test_a_worker_has_one_partial_upload_on_disk_until_its_round_closes(large):
     def sizes():
         return [path.stat().st_size for path in (large[0].coordinator.run_dir / SPOOL).iterdir()]

@@ -32,9 +32,9 @@ def report(run_dir):
     return write_report(run_dir, rebuild(run_dir)).read_text()
 
 
-def many(log, workers, rounds):
+def many(log, workers, rounds, **settings):
     """A run of any size, in which worker-3 is slow and worker-5 never answers."""
-    log.add(0, "run_started", run_id="r1", job="many", version=0, rounds=rounds, workers=workers, required=1, seed=0)
+    log.add(0, "run_started", run_id="r1", job="many", version=0, rounds=rounds, workers=workers, required=1, seed=0, **settings)
     for number in range(1, rounds + 1):
         log.add(number, "round_opened", round=number, version=number - 1, participants=workers, required=1, deadline_s=600)
         for index in range(workers):
@@ -108,7 +108,7 @@ def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
         return drawn.x0 >= 0 and drawn.x1 <= figure.get_figwidth() and drawn.y1 <= figure.get_figheight()
 
     name, details = "a_very_long_name_of_a_metric_" * 2, {"test_ap": {"kind": "precision_recall", "x": [0, 1], "y": [1, 0]}}
-    many(log, workers=1, rounds=2).add(3, "run_started", evaluators=1)  # all tasks have the same size, which the title says
+    many(log, workers=1, rounds=2, evaluators=1)  # all tasks have the same size, which the title says
     log.add(3, "evaluated", version=1000, metrics={"loss": 1.0, "test_loss": 1.0, name: 1.0}, best_version=1000, details=details)
     monkeypatch.setattr(plots, "picture", fits)
     drawn = plots.draw(read_history(run_of(tmp_path, log)))
