@@ -10,7 +10,6 @@ TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
 # Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests with nodes take those.
 TEST_PROCESSES ?= $(shell echo $$(($(CORES) + $(if $(CI),0,2))))
-CLUSTERS ?= $(if $(FEDCORE_E2E_KUBECONFIG),0,2)
 BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 ELSEWHERE := e2e or examples or long
 # Some tests call make themselves.
@@ -23,7 +22,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes coverage test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures
+.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-13s %s\n", $$1, $$2 }'
@@ -79,13 +78,9 @@ MARKS := slow $(if $(CI),or,and not) apiserver
 test-without-nodes:
 	$(PYTEST) --quiet -m "($(MARKS)) and not ($(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
-# The tests with nodes mostly wait for their cluster, so they run beside the others. Each process starts a cluster of its own.
+# The tests with nodes share one cluster, and mostly wait for it. So they run in one process, beside the others.
 test-with-nodes:
-	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(CLUSTERS) $(BY_FILE)
-
-coverage: $(VENV)/.dev optional bytecode ## Measure the line coverage of the tests that need no Kubernetes; processes that they start are not measured
-	$(BIN)/uv pip install --quiet --constraint requirements.lock pytest-cov && mkdir -p build
-	COVERAGE_FILE=build/coverage $(PYTEST) --quiet -m "not (apiserver or $(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE) --cov fedcore --cov operator --cov-precision 2
+	$(PYTEST) --quiet -m "e2e and not long"
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
 	$(BIN)/python -m pytest -m long --timeout 3600

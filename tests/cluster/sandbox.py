@@ -3,6 +3,7 @@
 import hashlib
 import io
 import json
+import os
 import platform
 import tarfile
 from pathlib import Path
@@ -18,7 +19,7 @@ def sandbox_archive() -> Path:
     folder = programs()
     path = folder / "sandbox.tar"
     if not path.exists():
-        partial = path.with_suffix(".partial")
+        partial = path.with_suffix(f".{os.getpid()}.partial")  # two clusters may start at once
         _write_archive(partial, SANDBOX_IMAGE, "init", (folder / "init").read_bytes())
         partial.rename(path)
     return path
