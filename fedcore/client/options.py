@@ -143,7 +143,7 @@ class WorkerOptions(ProcessOptions):
     metrics_port: int | None = Field(None, ge=0, le=65535)
     """Serve Prometheus metrics on this port; 0 picks a free port. Default: no metrics."""
     metrics_host: str = "127.0.0.1"
-    """Address for that port, 0.0.0.0 for all."""
+    """Address for that port, or :: for all interfaces, with IPv4 and IPv6."""
     job: str = ""
     """Name of the job, for the policy, and for the label federatedjob of the metrics."""
     job_id: str = ""

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
+from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore._util.process.options import ProcessOptions, is_loopback
 from fedcore.reporting.trackers import split_names
 
@@ -33,8 +34,8 @@ class ServerOptions(ProcessOptions):
         "tls_key": "FEDCORE_TLS_KEY_FILE",
     }
 
-    host: str = "0.0.0.0"  # noqa: S104 - a pod serves its workers; the local runner sets 127.0.0.1
-    """Address to listen on."""
+    host: str = ALL_INTERFACES
+    """Address to listen on. The default is all interfaces, with IPv4 and, if the machine has it, IPv6."""
     port: int = Field(8470, ge=0, le=65535)
     """Port for workers; 0 picks a free port."""
     token_key: Path | None = None

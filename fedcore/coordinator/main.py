@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import fingerprint, hash_file
 from fedcore._util.files.sync import read_or_create_secret, write_atomically
+from fedcore._util.process.addresses import host_port
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import is_loopback
 from fedcore.aggregation.tensors.kernels import kernels
@@ -435,7 +436,7 @@ class Coordinator:
                 await server.close()
                 await metrics.close()
                 why = "in use; choose another one, or 0 for any free port" if error.errno == errno.EADDRINUSE else error.strerror
-                raise StartupError(f"{flag}: {each.host}:{port} is {why}") from None
+                raise StartupError(f"{flag}: {host_port(each.host, port)} is {why}") from None
         return server, metrics
 
     def _announce(self, runtime: Runtime, resumed: StoredVersion | None, server: HttpServer, metrics: HttpServer) -> None:

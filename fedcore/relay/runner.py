@@ -17,6 +17,7 @@ import time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.addresses import host_port
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.request import ADDITIVE, RequestFile, model_file
@@ -178,7 +179,7 @@ class DeviceRunner:
         try:
             await server.start()
         except OSError as error:
-            raise StartupError(f"--port: cannot listen on {options.host}:{options.port}: {error.strerror}") from None
+            raise StartupError(f"--port: cannot listen on {host_port(options.host, options.port)}: {error.strerror}") from None
         self._server = server
         self._renew_certificate(server)
         log_event("listening", url=server.url, devices=options.devices, required=self._engine.required)

@@ -151,8 +151,6 @@ class HubDirectory:
         variables = {"FEDCORE_PORT": str(parts.port or 443), "FEDCORE_JOB_DIR": record.project}
         if is_loopback(host := parts.hostname or ""):
             variables["FEDCORE_HOST"] = "127.0.0.1" if host == "localhost" else host
-        elif ":" in host:
-            variables["FEDCORE_HOST"] = "::"
         files = {"job": self.job, "token-key": self._token_key, "tls-cert": self._certificate, "tls-key": self._tls_key}
         return [f"--{flag}={file}" for flag, file in files.items()], variables
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.registry import Collector
 
+from fedcore._util.process.addresses import listen_host
 from fedcore._util.process.metrics import BUILD_INFO, ROUNDS, Kind, Label, Labelled, build, counter, families, gauge, histogram
 from fedcore.client.transport.observer import Observer
 from fedcore.protocol.methods import METHOD_LABELS
@@ -70,7 +71,7 @@ class WorkerMetrics(Observer):
         OSError
             The port is in use or not allowed.
         """
-        server, _ = start_http_server(port, host, registry=self.registry)
+        server, _ = start_http_server(port, listen_host(host), registry=self.registry)
         return server.server_port
 
     def connected(self) -> None:

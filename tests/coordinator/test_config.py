@@ -16,7 +16,7 @@ SECURED = {"FEDCORE_TOKEN_KEY_FILE": "/k", "FEDCORE_TLS_CERT_FILE": "/c", "FEDCO
 def test_defaults_are_those_of_a_pod():
     options = CoordinatorOptions.read({**NEEDED, **SECURED})
     assert options.job == Path("/etc/fedcore/job/job.json")
-    assert (options.host, options.port, options.attempt) == ("0.0.0.0", 8470, 1)
+    assert (options.host, options.port, options.attempt) == ("::", 8470, 1)
     assert (options.metrics_host, options.metrics_port) == ("127.0.0.1", 9464)
 
 

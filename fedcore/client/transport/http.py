@@ -510,6 +510,7 @@ class _TrustStore:
 def _open_connection(host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None) -> http.client.HTTPConnection:
     """Return a connection, over TLS if there is a context; it connects when it is first used."""
     connection: http.client.HTTPConnection
+    port = port or (80 if context is None else 443)  # otherwise http.client takes the end of an IPv6 address for the port
     address = (host, port) if proxy is None else (proxy.host, proxy.port)
     if context is None:
         connection = http.client.HTTPConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES)

@@ -8,6 +8,7 @@ from ipaddress import ip_address, ip_network
 from urllib.parse import unquote, urlsplit
 from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]  # not in the stubs
 
+from fedcore._util.process.addresses import host_port
 from fedcore._util.process.options import is_loopback
 
 _IN_CLUSTER = (".svc", ".svc.cluster.local")
@@ -24,7 +25,7 @@ class Proxy:
     """Headers for CONNECT: the credentials, if there are any."""
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return host_port(self.host, self.port)
 
 
 def find_proxy(url: str) -> Proxy | None:

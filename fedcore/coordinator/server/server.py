@@ -15,6 +15,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
+from fedcore._util.process.addresses import ALL_INTERFACES, host_port, listen_host
 from fedcore._util.process.log import log_failure
 from fedcore.coordinator.errors import (
     HttpError,
@@ -37,20 +38,16 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.request import RequestHead
 
 
-_ANY_IPV4 = "0.0.0.0"  # noqa: S104 - only if the caller has asked for all interfaces
 _NO_SUCH_ADDRESS = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 
 
 def _listen(host: str, port: int, backlog: int) -> list[socket.socket]:
     """Return a non-blocking listener for each address of ``host``. An empty host and ``::`` mean all interfaces, with IPv4 and IPv6."""
-    if host in {"", "::"} and socket.has_dualstack_ipv6():
-        try:
-            return [_non_blocking(socket.create_server(("::", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True))]
-        except OSError as error:
-            if error.errno not in _NO_SUCH_ADDRESS or host:
-                raise
+    host = listen_host(host or ALL_INTERFACES)
+    if host == ALL_INTERFACES:
+        return [_non_blocking(socket.create_server((host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True))]
     listeners: list[socket.socket] = []
-    infos = socket.getaddrinfo(host or _ANY_IPV4, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     missing: OSError | None = None
     for family, address in dict.fromkeys((info[0], str(info[4][0])) for info in infos):
         try:
@@ -136,10 +133,8 @@ class HttpServer:
     @property
     def url(self) -> str:
         """Address for clients on this machine."""
-        host = self.host or "127.0.0.1"
-        host = {_ANY_IPV4: "127.0.0.1", "::": "::1"}.get(host, host)
-        scheme = "http" if self.tls is None else "https"
-        return f"{scheme}://[{host}]:{self.port}" if ":" in host else f"{scheme}://{host}:{self.port}"
+        host = "127.0.0.1" if self.host in {"", "0.0.0.0", ALL_INTERFACES} else self.host  # noqa: S104 - only compared
+        return f"{'http' if self.tls is None else 'https'}://{host_port(host, self.port)}"
 
     @property
     def connections(self) -> int:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
+from fedcore._util.process.addresses import host_port
 from fedcore.protocol.progress import Progress
 from fedcore_operator.api.names import METRICS_PORT
 from fedcore_operator.controller.observation import ProgressPoll
@@ -104,9 +105,8 @@ class PollFailure(StrEnum):
 
 async def fetch_progress(session: aiohttp.ClientSession, address: str, port: int = METRICS_PORT) -> Progress | PollFailure:
     """Return the progress of the coordinator at an IP address. Its image may be the user's, so time and size are limited."""
-    host = f"[{address}]" if ":" in address else address
     try:
-        async with session.get(f"http://{host}:{port}/progress", timeout=_TIMEOUT, allow_redirects=False) as response:
+        async with session.get(f"http://{host_port(address, port)}/progress", timeout=_TIMEOUT, allow_redirects=False) as response:
             if response.status != 200:
                 return PollFailure.REFUSED
             body = bytearray()
