@@ -235,7 +235,7 @@ spec:
                     maximum: 100
                     default: 0
                   image:
-                    description: Container image of the workers. If unset, the default of the operator's chart applies.
+                    description: Container image of the workers. If unset, that of the job's profile applies.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -425,6 +425,11 @@ spec:
                   rule: '!(has(self.stateClaimName) && has(self.stateClaimTemplate))'
                 - message: evaluators must be less than replicas, which includes them
                   rule: self.evaluators < self.replicas
+              profile:
+                description: Profile of the cluster with the nodes, images, identity and storage for this job (Kubernetes only). If unset, ``default``.
+                type: string
+                minLength: 1
+                maxLength: 63
               quorum:
                 description: Number of updates that a round needs, and how long it waits for them.
                 type: object
@@ -698,7 +703,7 @@ spec:
                     keep: 3
                 properties:
                   image:
-                    description: Container image of the coordinator. If unset, the default of the operator's chart applies.
+                    description: Container image of the coordinator. If unset, that of the job's profile applies.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -713,13 +718,13 @@ spec:
                     maximum: 100
                     default: 3
                   checkpoint:
-                    description: Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job.
+                    description: Storage of the run directory, with checkpoints and model. On Kubernetes, the default is the profile's bucket, or a volume.
                     type: object
                     default:
                       keep: 3
                     properties:
                       volumeClaimTemplate:
-                        description: PersistentVolumeClaim to create for the job. If unset, the operator's chart decides size and StorageClass.
+                        description: PersistentVolumeClaim to create for the job. If unset, the job's profile decides size and StorageClass.
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                       claimName:
@@ -1077,6 +1082,10 @@ spec:
                 description: PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts.
                 type: string
                 maxLength: 253
+              checkpointUrl:
+                description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
+                type: string
+                maxLength: 400
               observedResumeCount:
                 description: The ``spec.resumeCount`` that has been acted on. A higher one continues the job.
                 type: integer
@@ -1652,6 +1661,8 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.mode) == has(oldSelf.spec.evaluation.mode) && (!has(self.spec.evaluation.mode) || self.spec.evaluation.mode == oldSelf.spec.evaluation.mode))'
         - message: spec.evaluation.baselines is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.baselines) == has(oldSelf.spec.evaluation.baselines) && (!has(self.spec.evaluation.baselines) || self.spec.evaluation.baselines == oldSelf.spec.evaluation.baselines))'
+        - message: spec.profile is immutable once the job has started, until it ends
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.profile) == has(oldSelf.spec.profile) && (!has(self.spec.profile) || self.spec.profile == oldSelf.spec.profile))'
         - message: spec.project is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
         - message: spec.coordinator is immutable once the job has started, until it ends

@@ -62,8 +62,8 @@ IMAGES = {
 
 CHART_VALUES = {
     "operator": ("image",),
-    "coordinator": ("jobs", "coordinatorImage"),
-    "worker": ("jobs", "workerImage"),
+    "coordinator": ("profiles", "default", "coordinator", "image"),
+    "worker": ("profiles", "default", "workers", "image"),
     "gateway": ("gateway", "image"),
 }
 """Paths of the images in the chart's values. The numpy variant of the worker is used if the other one was not built."""

@@ -26,10 +26,35 @@ progress: {pollSeconds: 10}        # seconds between polls of a running coordina
 log: {level: info, format: json}
 ca: {existingSecret: ""}           # Secret with ca.crt, ca.key (EC P-256) and token.key (hex). Empty: fedcore-ca, which the operator creates if it does not exist
 operatorNetworkPolicy: true        # create a NetworkPolicy for the operator's own pod
-# NetworkPolicy peers that the operator and workers may query for DNS: the cluster's DNS, and the usual address of a cache on each node.
+# NetworkPolicy peers that answer DNS. Jobs may also query the addresses that pods have in /etc/resolv.conf, so DNS need not be a pod.
 dns:
   - {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}
-  - {ipBlock: {cidr: 169.254.20.10/32}}
+
+# Where the pods of a job run and what they may access (docs/profiles.md). A job names one in spec.profile, or gets default.
+# Every other profile lists the namespaces that may use it, and inherits from default what it does not set.
+profiles:
+  default:
+    bucket: ""                     # s3://BUCKET/PREFIX, with a folder for each namespace. Empty: each job gets a volume
+    checkpointVolume: {size: 5Gi, storageClass: ""}   # an empty storageClass means the cluster's default
+    scratchSize: 20Gi              # size limit of emptyDir volumes, such as /tmp; a pod that writes more is evicted
+    coordinator:
+      image: {repository: fedcore-coordinator, tag: "", digest: "", pullPolicy: IfNotPresent}
+      resources: {requests: {cpu: 100m, memory: 256Mi}}
+      nodeSelector: {}
+      affinity: {}
+      tolerations: []
+      serviceAccountName: ""
+      env: []
+      egress: []                   # NetworkPolicy rules, for example to the bucket
+    workers:
+      image: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}
+      resources: {requests: {cpu: 100m, memory: 256Mi}}
+      nodeSelector: {}
+      affinity: {}
+      tolerations: []
+      serviceAccountName: ""
+      env: []
+      egress: []                   # in addition to the coordinator and DNS
 
 jobs:
   # What jobs may set in pod templates. any: everything, so a user who can create a FederatedJob can run pods;
@@ -37,24 +62,18 @@ jobs:
   templates: any
   # Names that jobs may use; * matches any characters. serviceAccounts and secrets always apply, images and claims unless templates is any.
   allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: []}
-  # Defaults for the volume with a job's checkpoints and model. An empty storageClass means the cluster's default.
-  checkpointVolume: {size: 5Gi, storageClass: ""}
   projects:                        # code that `kubectl fedjob submit` ships to pods (docs/submit.md)
     allow: auto                    # auto: if templates is any; always; never
     index:
       url: ""                      # package index for requirements that the image lacks. Empty: such projects are refused
       egress: []                   # egress rules that lead to it, for the pods of projects with requirements
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level
-  requests: {cpu: 100m, memory: 256Mi}   # default resource requests of coordinators and workers
-  scratchSize: 20Gi                # size limit of emptyDir volumes, such as /tmp; a pod that writes more is evicted
+  logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
-  # defaults for jobs that set no image
-  coordinatorImage: {repository: fedcore-coordinator, tag: "", digest: "", pullPolicy: IfNotPresent}
-  workerImage: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}
-  networkPolicy:
-    enabled: true
-    workerEgress: []               # egress rules for all workers, in addition to the coordinator and DNS
-    coordinatorEgress: []          # egress rules for all coordinators, which need none themselves; a service mesh may
+  networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
+
+# `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default.
+test: {namespace: ""}
 
 # One address for the sites of all jobs (docs/gateway.md).
 gateway:

@@ -391,7 +391,7 @@ class Workers(Model):
     indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``.
     """
     image: Image | None = None
-    """Container image of the workers. If unset, the default of the operator's chart applies."""
+    """Container image of the workers. If unset, that of the job's profile applies."""
     template: dict[str, Any] | None = None
     """Pod template of the workers. It is merged over secure defaults."""
     data: tuple[DataEntry, ...] = Field((), max_length=64, strict=False)
@@ -729,7 +729,7 @@ _NOT_CREATED = "whenDeleted applies only to a volume that the operator creates; 
 
 
 class CheckpointSpec(Model):
-    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job."""
+    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is the profile's bucket, or a volume."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -743,7 +743,7 @@ class CheckpointSpec(Model):
     )
 
     volume_claim_template: dict[str, Any] | None = None
-    """PersistentVolumeClaim to create for the job. If unset, the operator's chart decides size and StorageClass."""
+    """PersistentVolumeClaim to create for the job. If unset, the job's profile decides size and StorageClass."""
     claim_name: ObjectName | None = None
     """Existing PersistentVolumeClaim to use. It is kept when the job is deleted."""
     url: Annotated[str, Field(max_length=400, json_schema_extra={"pattern": _S3_URL}), AfterValidator(_s3_url)] | None = None
@@ -776,13 +776,13 @@ class CoordinatorSpec(Model):
     """Pod and checkpoints of the coordinator, which averages the updates."""
 
     image: Image | None = None
-    """Container image of the coordinator. If unset, the default of the operator's chart applies."""
+    """Container image of the coordinator. If unset, that of the job's profile applies."""
     template: dict[str, Any] | None = None
     """Pod template of the coordinator. It is merged over secure defaults."""
     max_restarts: int = Field(3, ge=0, le=100)
     """Number of restarts after failures before the job fails with CoordinatorFailed."""
     checkpoint: CheckpointSpec = CheckpointSpec()
-    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is a volume that outlives the job."""
+    """Storage of the run directory, with checkpoints and model. On Kubernetes, the default is the profile's bucket, or a volume."""
 
 
 class FailurePolicy(Model):
@@ -896,7 +896,7 @@ _IMMUTABLE = (
     *FIXED_EVALUATION,
 )
 _HAS_ENDED = "has(oldSelf.status.completionTime)"
-_FIXED_WHILE_RUNNING = ("spec.project", "spec.coordinator", "spec.workers.image", "spec.workers.template")
+_FIXED_WHILE_RUNNING = ("spec.profile", "spec.project", "spec.coordinator", "spec.workers.image", "spec.workers.template")
 """They may change between the end of a job and its continuation, because they may hold the cause of a failure."""
 
 _ALWAYS_SET = {f"spec.{part}" for part in ("seed", "workload", "aggregation", "transport", "coordinator", "security")}
@@ -961,6 +961,8 @@ class Spec(Model):
     """Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it."""
     workers: Workers
     """Number and pods of the workers."""
+    profile: Annotated[str, Field(min_length=1, max_length=63)] | None = None
+    """Profile of the cluster with the nodes, images, identity and storage for this job (Kubernetes only). If unset, ``default``."""
     quorum: Quorum = Quorum()
     """Number of updates that a round needs, and how long it waits for them."""
     workload: Workload = Workload()

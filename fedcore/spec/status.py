@@ -335,6 +335,8 @@ class Status(StatusModel):
     """Container images of the job. They do not change while it runs, even if the operator is upgraded."""
     checkpoint_claim: ObjectName | None = None
     """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts."""
+    checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
+    """Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none."""
     observed_resume_count: Count | None = None
     """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
     continuation: Continuation | None = None

@@ -10,6 +10,7 @@ import yaml
 from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml
 from fedcore.version import RELEASE
 from fedcore_operator.api import names
+from fedcore_operator.api.profiles import Profile, RoleProfile
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMISSIONS
 
@@ -35,6 +36,11 @@ def listed(some):
 
 def environment(container):
     return {one["name"]: one.get("value", one.get("valueFrom")) for one in container["env"]}
+
+
+def settings_of(objects):
+    (container,) = objects.one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
+    return OperatorSettings.read({name: value if isinstance(value, str) else "x" for name, value in environment(container).items()})
 
 
 def test_cluster_mode_has_exactly_the_rights_of_the_code(render):
@@ -87,7 +93,7 @@ def test_every_variable_is_a_setting_and_the_values_are_read(render):
     texts = {name: value if isinstance(value, str) else "x" for name, value in given.items()}
     settings = OperatorSettings.read(texts)
     assert settings.network_policy is False
-    assert settings.worker_image == f"fedcore-worker:{RELEASE}"
+    assert settings.profiles["default"].workers.image == f"fedcore-worker:{RELEASE}"
     assert settings.ca_secret == "fedcore-ca"
 
 
@@ -123,13 +129,35 @@ def test_ports_and_probes_are_those_of_the_code(render):
     assert mount["mountPath"] == defaults["ca_dir"].default
 
 
+def test_the_pod_of_helm_test_has_requests_for_quotas(render):
+    (container,) = render().one("Pod", "r-check")["spec"]["containers"]
+    assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+
+
 def test_a_digest_wins_over_a_tag(render):
     digest = "sha256:" + "0" * 64
-    chosen = [f"--set={place}.digest={digest},{place}.tag=v1" for place in ("image", "jobs.coordinatorImage", "jobs.workerImage")]
+    places = [f"profiles.default.{role}.image" for role in ("coordinator", "workers")]
+    chosen = [f"--set={place}.digest={digest},{place}.tag=v1" for place in ("image", *places)]
     (container,) = render(*chosen).one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     assert container["image"] == f"fedcore-operator@{digest}"
-    assert environment(container)["FEDCORE_COORDINATOR_IMAGE"] == f"fedcore-coordinator@{digest}"
-    assert environment(container)["FEDCORE_WORKER_IMAGE"] == f"fedcore-worker@{digest}"
+    profile = settings_of(render(*chosen)).profiles["default"]
+    assert (profile.coordinator.image, profile.workers.image) == (f"fedcore-coordinator@{digest}", f"fedcore-worker@{digest}")
+
+
+def test_a_profile_with_its_own_image_does_not_inherit_the_digest(render):
+    gpu = {"namespaces": ["a"], "workers": {"image": {"repository": "cuda", "tag": "12", "pullPolicy": "Always"}}}
+    objects = render(f"--set-json=profiles.gpu={json.dumps(gpu)}", f"--set=profiles.default.workers.image.digest=sha256:{'0' * 64}")
+    profiles = settings_of(objects).profiles
+    assert (profiles["gpu"].workers.image, profiles["gpu"].workers.image_pull_policy) == ("cuda:12", "Always")
+    assert profiles["gpu"].coordinator == profiles["default"].coordinator
+
+
+def test_schema_code_and_page_name_the_same_settings_of_a_profile():
+    page = (CHART.parents[1] / "docs/profiles.md").read_text()
+    for name, model in (("profile", Profile), ("role", RoleProfile)):
+        fields = {field.alias for field in model.model_fields.values()} - {"imagePullPolicy"}
+        assert SCHEMA["definitions"][name]["properties"].keys() == fields
+        assert [field for field in fields if f"`{field}" not in page] == []
 
 
 def test_names_that_yaml_takes_for_something_else_are_names(helm):
@@ -243,6 +271,10 @@ def test_versions_are_one(render):
         pytest.param("--set=jobs.projects.index.url=https://example.com/simple", "needs jobs.projects.index.egress", id="no way to it"),
         pytest.param("--set=jobs.projects.index.url=https://me:word@example.com", "index.url.*not match", id="a password for all pods"),
         pytest.param('--set-json=jobs.allowed.images=["a,b"]', "images", id="two names in one"),
+        pytest.param("--set=profiles.gpu.scratchSize=1Gi", "profiles.gpu.namespaces: list", id="a profile for nobody"),
+        pytest.param("--set=profiles.default.namespaces={a}", "is for all namespaces", id="a restricted default profile"),
+        pytest.param("--set=profiles.default.bucket=my-bucket", "bucket", id="no URL of a bucket"),
+        pytest.param("--set=profiles.default.workers.nodeSelectors.a=b", "nodeSelectors", id="a typo in a profile"),
         pytest.param("--set=monitoring.interval=often", "interval", id="no interval"),
         pytest.param("--set=monitoring.runbookBaseUrl=docs", "runbookBaseUrl", id="no address"),
     ],

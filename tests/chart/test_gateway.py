@@ -60,7 +60,7 @@ def test_the_settings_fit(render, pod):
     paths = {mount["name"]: mount["mountPath"] for mount in hub["volumeMounts"]}
     assert settings.hub_key_file == f"{paths['hub']}/key"
     assert settings.proxy_files == (f"{paths['tls']}/tls.crt", f"{paths['ca']}/ca.crt")
-    assert settings.proxy_socket in pod["containers"][0]["command"]
+    assert settings.proxy_socket in pod["containers"][0]["args"]
 
     (operator,) = render(ON).one("Deployment", "r")["spec"]["template"]["spec"]["containers"]
     texts = {name: value if isinstance(value, str) else "x" for name, value in environment(operator).items()}
@@ -75,7 +75,8 @@ def test_what_is_needed_is_named(helm, missing):
     assert f"gateway.{missing}: " in done.stderr
 
 
-def test_haproxy_accepts_its_configuration(tmp_path):
+@pytest.mark.parametrize("address", ["::", "0.0.0.0"])
+def test_haproxy_accepts_its_configuration(tmp_path, address):
     pair = authority("fl", now=datetime.now(UTC), valid=timedelta(days=1))
     for name, content in (("tls.crt", pair.certificate), ("tls.crt.key", pair.key), ("ca.crt", pair.certificate)):
         (tmp_path / name).write_bytes(content)
@@ -84,5 +85,7 @@ def test_haproxy_accepts_its_configuration(tmp_path):
         text = text.replace(f"/etc/gateway/{folder}", str(tmp_path))
     (tmp_path / "haproxy.cfg").write_text(text)
     command = [program("haproxy"), "-c", "-f", tmp_path / "haproxy.cfg"]
-    done = subprocess.run(command, env={"CLUSTER_DOMAIN": "cluster.local"}, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        command, env={"CLUSTER_DOMAIN": "cluster.local", "ANY_ADDRESS": address}, capture_output=True, text=True, timeout=60
+    )
     assert (done.returncode, done.stdout.strip(), "WARNING" in done.stderr) == (0, "Configuration file is valid", False), done.stderr

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from images.build import CHART_VALUES
 from tests.cluster.commands import wait_until
+from tests.cluster.images import reference
 from tests.cluster.kubernetes import Kubernetes
 
 CHART = Path(__file__).parents[2] / "charts/fedcore"
@@ -65,9 +67,6 @@ class Installed:
         return next(pod for pod in pods if "deletionTimestamp" not in pod["metadata"])
 
 
-DNS_PEERS = [{"namespaceSelector": {}}, {"ipBlock": {"cidr": "10.123.0.0/16"}}]
-"""The DNS of the test cluster is no pod; that of another cluster is."""
-DNS = f"--set-json=dns={json.dumps(DNS_PEERS)}"
 INDEX_NAMESPACE, INDEX_PORT = "fedcore-test-index", 8000
 INDEX = {
     "url": f"http://index.{INDEX_NAMESPACE}.svc:{INDEX_PORT}/simple",
@@ -76,9 +75,15 @@ INDEX = {
 """The package index that the operator allows; test_submit.py runs it."""
 
 
-def image_values(place, reference):
-    repository, tag = reference.rsplit(":", 1)
+def image_values(place, image):
+    repository, tag = image.rsplit(":", 1)
     return [f"--set={place}.repository={repository}", f"--set-string={place}.tag={tag}"]
+
+
+def own_images():
+    """Return the flags of helm for the images that the nodes of `own_cluster` have."""
+    places = {".".join(path): "worker-numpy" if name == "worker" else name for name, path in CHART_VALUES.items()}
+    return [flag for place, name in places.items() for flag in image_values(place, reference(name))]
 
 
 @pytest.fixture(scope="session")
@@ -87,11 +92,10 @@ def operator(cluster, operator_image, coordinator_image, numpy_worker_image):
     with cluster.namespace() as namespace:
         values = [
             *image_values("image", operator_image),
-            *image_values("jobs.coordinatorImage", coordinator_image),
-            *image_values("jobs.workerImage", numpy_worker_image),
+            *image_values("profiles.default.coordinator.image", coordinator_image),
+            *image_values("profiles.default.workers.image", numpy_worker_image),
             "--set=progress.pollSeconds=1,log.format=text",
             f"--set-json=jobs.projects.index={json.dumps(INDEX)}",
-            DNS,
         ]
         cluster.helm("install", "fedcore", CHART, f"--namespace={namespace}", "--take-ownership", "--wait", "--timeout=180s", *values)
         try:

@@ -10,11 +10,9 @@ import yaml
 from fedcore.protocol.auth.certificates import authority, issue
 from support.proxies import FRONT
 from tests.cluster.commands import run
-from tests.cluster.images import reference
 from tests.cluster.kubernetes import Kubernetes
-from tests.e2e.conftest import CHART, DNS, image_values
+from tests.e2e.conftest import CHART, own_images
 
-IMAGES = {"image": "operator", "jobs.coordinatorImage": "coordinator", "jobs.workerImage": "worker-numpy", "gateway.image": "gateway"}
 SYSTEM, STUDY = "fedcore-system", "study"
 
 
@@ -35,9 +33,8 @@ class Gateway:
             *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}} for name in (SYSTEM, STUDY))
         )
         self.renew_certificate()
-        images = [setting for place, name in IMAGES.items() for setting in image_values(place, reference(name))]
         settings = f"gateway.enabled=true,gateway.host={FRONT},gateway.tlsSecret=fl,gateway.service.type=NodePort,progress.pollSeconds=1"
-        cluster.helm("install", "fedcore", CHART, f"--namespace={SYSTEM}", "--wait", "--timeout=180s", *images, f"--set={settings}", DNS)
+        cluster.helm("install", "fedcore", CHART, f"--namespace={SYSTEM}", "--wait", "--timeout=180s", *own_images(), f"--set={settings}")
         data = cluster.get("secret/fedcore-gateway", f"--namespace={SYSTEM}")["data"]
         self.key = base64.b64decode(data["public"]).decode()
         (port,) = cluster.get("service/fedcore-gateway", f"--namespace={SYSTEM}")["spec"]["ports"]

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
+from support.operator_objects import DEFAULT_PROFILE
 from tests.cluster.commands import wait_until
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.cluster.places import REPOSITORY
@@ -50,8 +51,7 @@ class Site:
         given = {
             "operator_namespace": self.namespace,
             "operator_pod": name,
-            "coordinator_image": "coordinator:1",
-            "worker_image": "worker:1",
+            "profiles": json.dumps({"default": DEFAULT_PROFILE}),
             "ca_dir": str(self.folder / "ca"),
             "health_port": str(health),
             "metrics_port": str(metrics),

@@ -9,16 +9,16 @@ import shlex
 import pytest
 import yaml
 
+from images.build import CHART_VALUES
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
 from tests.docs.pages import Block, pages
 from tests.docs.session import SHELL, run
-from tests.e2e.conftest import DNS_PEERS
 from tests.e2e.figures import record_figure
 
 pytestmark = pytest.mark.e2e
 
-IMAGES = {"operator": ("image",), "coordinator": ("jobs", "coordinatorImage"), "worker-numpy": ("jobs", "workerImage")}
+IMAGES = {"operator": CHART_VALUES["operator"], "coordinator": CHART_VALUES["coordinator"], "worker-numpy": CHART_VALUES["worker"]}
 WATCH_SECONDS = 10
 """A reader ends ``--watch`` when nothing more happens; so long it is looked at, then it is interrupted."""
 SECONDS = 540.0
@@ -31,8 +31,6 @@ EKS = ("## 1. What you need", "## 2. The cluster", "## 3. Images", "## 4. The op
 def cluster():
     with own_cluster(1) as running:
         # As on EKS, where the operator and coordinators are to be on nodes on demand.
-        dns = {"metadata": {"name": "kube-dns"}, "spec": {"ports": [{"name": "dns", "port": 53, "protocol": "UDP"}]}}
-        running.apply({"apiVersion": "v1", "kind": "Service", **dns}, namespace="kube-system")
         running.kubectl("label", "nodes", "--all", "eks.amazonaws.com/capacityType=ON_DEMAND")
         yield running
 
@@ -68,8 +66,8 @@ def typed(cluster, tmp_path):
 
 
 def values():
-    """What ``make images`` would have written to build/images.yaml, by tags as the nodes have no registry; and where DNS is."""
-    made = {"dns": DNS_PEERS}
+    """What ``make images`` would have written to build/images.yaml, by tags as the nodes have no registry."""
+    made = {}
     for name, way in IMAGES.items():
         around = made
         for step in way:

@@ -17,7 +17,7 @@ from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
-from tests.e2e.conftest import CHART, DNS, image_values
+from tests.e2e.conftest import CHART, own_images
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import apply_job
 
@@ -67,9 +67,7 @@ def old_chart(tmp_path):
 
 
 def values(*more):
-    images = {"image": "operator", "jobs.coordinatorImage": "coordinator", "jobs.workerImage": "worker-numpy"}
-    settings = [setting for place, name in images.items() for setting in image_values(place, reference(name))]
-    return ["--wait", "--timeout=180s", *settings, "--set=progress.pollSeconds=1,log.format=text", DNS, *more]
+    return ["--wait", "--timeout=180s", *own_images(), "--set=progress.pollSeconds=1,log.format=text", *more]
 
 
 def make_namespaces(cluster, *names):

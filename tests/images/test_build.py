@@ -78,11 +78,11 @@ def test_the_charts_values_name_the_digests(pushed, worker):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(pushed)}
     values = build.chart_values(digests, "r.example.com/team")
     assert values["image"] == {"repository": "r.example.com/team/fedcore-operator", "digest": digests["operator"]}
-    assert values["jobs"] == {
-        "coordinatorImage": {"repository": "r.example.com/team/fedcore-coordinator", "digest": digests["coordinator"]},
-        "workerImage": {"repository": "r.example.com/team/fedcore-worker", "digest": digests[worker]},
+    assert values["profiles"]["default"] == {
+        "coordinator": {"image": {"repository": "r.example.com/team/fedcore-coordinator", "digest": digests["coordinator"]}},
+        "workers": {"image": {"repository": "r.example.com/team/fedcore-worker", "digest": digests[worker]}},
     }
-    assert build.chart_values({"worker-numpy": DIGEST}, "r").keys() == {"jobs"}, "what was not pushed is left to the chart"
+    assert build.chart_values({"worker-numpy": DIGEST}, "r").keys() == {"profiles"}, "what was not pushed is left to the chart"
 
 
 @pytest.mark.parametrize("folder", sorted({image.folder for image in build.IMAGES.values()}))

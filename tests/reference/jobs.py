@@ -110,7 +110,7 @@ NOT_DRAWN = {
         ["workers.image", "workers.template", "workers.data", "workers.stateClaimTemplate", "workers.stateClaimName"], _KUBERNETES
     ),
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
-    **dict.fromkeys(["coordinator.image", "coordinator.template"], _KUBERNETES),
+    **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.whenDeleted", "coordinator.checkpoint.ephemeral"], _KUBERNETES),
     **dict.fromkeys(["suspend", "resumeCount", "ttlSecondsAfterFinished", "cleanPodPolicy"], _KUBERNETES),

@@ -92,6 +92,7 @@ def test_every_default_is_the_documented_one():
         "failurePolicy": {"restartBackoffSeconds": 10},
         "startupDeadlineSeconds": 1800,
         "activeDeadlineSeconds": None,
+        "profile": None,
         "resumeCount": None,
         "ttlSecondsAfterFinished": None,
         "cleanPodPolicy": "Running",

@@ -18,6 +18,7 @@ from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
+from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
 from fedcore_operator.controller.admission import ApiStatus, CreateResult, create_result, dry_run_result, needs_dry_run
 from fedcore_operator.controller.observation import CreateFailure, JobPods, Observation, ProgressPoll, parse_pod
@@ -57,6 +58,7 @@ class Cluster:
 
     def __init__(self, spec):
         self.now = START
+        self.settings = SETTINGS
         self.truth = GroundTruth()
         self.quota_exceeded = False
         self.absent_sites = frozenset()
@@ -290,17 +292,19 @@ class Operator:
         after_read : callable or None
             Called between reading the job and writing its status.
         """
-        cluster = self.cluster
+        cluster, settings = self.cluster, self.cluster.settings
         raw = copy.deepcopy(cluster.job)
         raw_pods = cluster.pods if self._stale_pods is None else self._stale_pods
         pods = [pod for raw_pod in raw_pods.values() if (pod := parse_pod(raw_pod, raw["metadata"]["uid"]))]
         job = parse_job(raw)
+        if isinstance(job, Job):
+            job = with_bucket(job, settings.profiles)
         if isinstance(job, Job) and job.spec.workers.sites:
             job = with_sites(job, {}, "ed25519:coordinator", cluster.now)
-        dry_run = dry_run_result(ApiStatus(201)) if needs_dry_run(job, SETTINGS) and dry_run_manifests(job, SETTINGS) else None
+        dry_run = dry_run_result(ApiStatus(201)) if needs_dry_run(job, settings) and dry_run_manifests(job, settings) else None
         observed = Observation(JobPods.of(pods), self.poll, dry_run, tuple(self.create_failures.values()), cluster.absent_sites)
-        decision = reconcile(job, observed, SETTINGS, cluster.now)
-        again = reconcile(with_fields(job, status=decision.status), observed, SETTINGS, cluster.now)
+        decision = reconcile(job, observed, settings, cluster.now)
+        again = reconcile(with_fields(job, status=decision.status), observed, settings, cluster.now)
         if decision.requeue_at != cluster.now:
             assert again.status == decision.status, "a second reconcile changes nothing"
             assert again.events == (), "and posts no event again"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from datetime import UTC, datetime, timedelta
 
 from fedcore.protocol.progress import Progress
@@ -11,12 +12,24 @@ from fedcore_operator.api.conditions import ConditionType, set_condition
 from fedcore_operator.api.job import Job, RejectedJob
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.controller.observation import ContainerExit, JobPod, JobPods, Observation, ProgressPoll
+from fedcore_operator.resources.template_merge import strategic_merge
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
 UID = "0f3c5a7e-1111-2222-3333-444455556666"
-SETTINGS = OperatorSettings.read(
-    {"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_COORDINATOR_IMAGE": "coordinator:1", "FEDCORE_WORKER_IMAGE": "worker:1"}
-)
+_REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+DEFAULT_PROFILE = {
+    "coordinator": {"image": "coordinator:1", "resources": _REQUESTS},
+    "workers": {"image": "worker:1", "resources": _REQUESTS},
+}
+
+
+def make_settings(default=None, **profiles):
+    """Return the operator's settings, with changes to the default profile and with further profiles."""
+    profiles["default"] = strategic_merge(DEFAULT_PROFILE, default or {})
+    return OperatorSettings.read({"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_PROFILES": json.dumps(profiles)})
+
+
+SETTINGS = make_settings()
 
 
 def ago(seconds):

@@ -40,9 +40,28 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- if $image.digest }}{{ $image.repository }}@{{ $image.digest }}{{ else }}{{ $image.repository }}:{{ $image.tag | default (index . 1) }}{{ end -}}
 {{- end }}
 
+{{- /* The profiles as JSON, with each image as a reference and a pull policy. */ -}}
+{{- define "fedcore.profiles" -}}
+{{- $profiles := deepCopy .Values.profiles -}}
+{{- range $name, $profile := $profiles -}}
+{{- if and (eq $name "default") (hasKey $profile "namespaces") -}}
+{{- fail "profiles.default.namespaces: this profile is for all namespaces, because the others inherit from it; restrict another profile" -}}
+{{- else if and (ne $name "default") (not $profile.namespaces) -}}
+{{- fail (printf "profiles.%s.namespaces: list the namespaces that may use this profile, or [\"*\"] for all" $name) -}}
+{{- end -}}
+{{- range $role := compact (list $profile.coordinator $profile.workers) -}}
+{{- with $role.image -}}
+{{- with .pullPolicy }}{{ $_ := set $role "imagePullPolicy" . }}{{ end -}}
+{{- $_ := set $role "image" (include "fedcore.image" (list . $.Chart.AppVersion)) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $profiles -}}
+{{- end }}
+
 {{- /* Permissions in every namespace with jobs. operator/fedcore_operator/clients/permissions.py has the same list, and tests compare them. */ -}}
 {{- define "fedcore.rules" -}}
-- {apiGroups: [fedcore.dev], resources: [federatedjobs], verbs: [get, list, watch, delete]}
+- {apiGroups: [fedcore.dev], resources: [federatedjobs], verbs: [get, list, watch, create, delete]}
 - {apiGroups: [fedcore.dev], resources: [federatedjobs/status], verbs: [patch]}
 - {apiGroups: [fedcore.dev], resources: [federatedjobs/finalizers], verbs: [update]}
 - {apiGroups: [fedcore.dev], resources: [federatedsites], verbs: [list, watch]}
@@ -98,10 +117,7 @@ env:
   - {name: FEDCORE_NAMESPACES, value: {{ join "," .Values.namespaces | quote }}}
   - {name: FEDCORE_CA_SECRET, value: {{ include "fedcore.caSecret" . | quote }}}
   - {name: FEDCORE_HUB_SECRET, value: {{ ternary (printf "%s-gateway" (include "fedcore.name" .)) "" .Values.gateway.enabled | quote }}}
-  - {name: FEDCORE_COORDINATOR_IMAGE, value: {{ include "fedcore.image" (list .Values.jobs.coordinatorImage .Chart.AppVersion) | quote }}}
-  - {name: FEDCORE_COORDINATOR_PULL_POLICY, value: {{ .Values.jobs.coordinatorImage.pullPolicy }}}
-  - {name: FEDCORE_WORKER_IMAGE, value: {{ include "fedcore.image" (list .Values.jobs.workerImage .Chart.AppVersion) | quote }}}
-  - {name: FEDCORE_WORKER_PULL_POLICY, value: {{ .Values.jobs.workerImage.pullPolicy }}}
+  - {name: FEDCORE_PROFILES, value: {{ include "fedcore.profiles" . | quote }}}
   - {name: FEDCORE_IMAGE_PULL_SECRETS, value: "{{ range $i, $secret := .Values.imagePullSecrets }}{{ if $i }},{{ end }}{{ $secret.name }}{{ end }}"}
   - {name: FEDCORE_TEMPLATES, value: {{ .Values.jobs.templates }}}
   - {name: FEDCORE_ALLOWED_IMAGES, value: {{ join "," .Values.jobs.allowed.images | quote }}}
@@ -116,17 +132,13 @@ env:
   - {name: FEDCORE_PROJECT_INDEX, value: {{ .index.url | quote }}}
   - {name: FEDCORE_PROJECT_INDEX_EGRESS, value: {{ .index.egress | default list | toJson | quote }}}
   {{- end }}
-  - {name: FEDCORE_REQUESTS, value: {{ .Values.jobs.requests | toJson | quote }}}
-  - {name: FEDCORE_CHECKPOINT_SIZE, value: {{ .Values.jobs.checkpointVolume.size | quote }}}
-  - {name: FEDCORE_CHECKPOINT_STORAGE_CLASS, value: {{ .Values.jobs.checkpointVolume.storageClass | quote }}}
-  - {name: FEDCORE_SCRATCH_SIZE, value: {{ .Values.jobs.scratchSize | quote }}}
+  - {name: FEDCORE_JOB_LOG_FORMAT, value: {{ .Values.jobs.logFormat }}}
   - {name: FEDCORE_NETWORK_POLICY, value: {{ .Values.jobs.networkPolicy.enabled | quote }}}
   - {name: FEDCORE_DNS, value: {{ .Values.dns | toJson | quote }}}
-  - {name: FEDCORE_WORKER_EGRESS, value: {{ .Values.jobs.networkPolicy.workerEgress | default list | toJson | quote }}}
   - {name: FEDCORE_DISRUPTION_BUDGET, value: {{ .Values.jobs.disruptionBudget | quote }}}
-  - {name: FEDCORE_COORDINATOR_EGRESS, value: {{ .Values.jobs.networkPolicy.coordinatorEgress | default list | toJson | quote }}}
   - {name: FEDCORE_METRICS_MONITORED, value: {{ include "fedcore.renders" (list . .Values.monitoring.monitors "PodMonitor") | default "false" | quote }}}
   - {name: FEDCORE_MONITORING_FROM, value: {{ .Values.monitoring.from | default list | toJson | quote }}}
+  - {name: FEDCORE_TEST_NAMESPACE, value: {{ .Values.test.namespace | quote }}}
   - {name: FEDCORE_PROGRESS_POLL_SECONDS, value: {{ .Values.progress.pollSeconds | quote }}}
   - {name: FEDCORE_LOG_LEVEL, value: {{ .Values.log.level }}}
   - {name: FEDCORE_LOG_FORMAT, value: {{ .Values.log.format }}}

@@ -11,6 +11,7 @@ metadata:
   annotations: {{ merge (dict "external-dns.alpha.kubernetes.io/hostname" .Values.gateway.host) .Values.gateway.service.annotations | toJson }}
 spec:
   type: {{ .Values.gateway.service.type }}
+  ipFamilyPolicy: PreferDualStack
   selector: {{- include "fedcore.gatewaySelector" . | nindent 4 }}
   ports:
     - {name: https, port: 443, targetPort: https, protocol: TCP}
@@ -47,7 +48,9 @@ spec:
           image: {{ include "fedcore.image" (list .Values.gateway.image .Chart.AppVersion) | quote }}
           imagePullPolicy: {{ .Values.gateway.image.pullPolicy }}
           {{- include "fedcore.restricted" . | nindent 10 }}
-          command: [haproxy, -W, -db, -f, /etc/gateway/haproxy.cfg, -S, /run/gateway/master.sock]
+          # HAProxy does not fall back to IPv4 by itself if the kernel has no IPv6.
+          command: [sh, -c, 'test -e /proc/net/if_inet6 && ANY_ADDRESS=:: || ANY_ADDRESS=0.0.0.0; export ANY_ADDRESS; exec haproxy "$@"', sh]
+          args: [-W, -db, -f, /etc/gateway/haproxy.cfg, -S, /run/gateway/master.sock]
           env:
             - {name: CLUSTER_DOMAIN, value: {{ .Values.gateway.clusterDomain | quote }}}
           ports:
@@ -117,8 +120,8 @@ spec:
     - ports: [{port: 8443, protocol: TCP}]
   egress:
     - ports: [{port: 443, protocol: TCP}, {port: 6443, protocol: TCP}]
-    - to: {{ toJson .Values.dns }}
-      ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
+    # Any address, since DNS need not be a pod. The rule above allows as much.
+    - ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
     - to: [{namespaceSelector: {}, podSelector: {matchLabels: {fedcore.dev/role: coordinator}}}]
       ports: [{port: 8470, protocol: TCP}]
 ---

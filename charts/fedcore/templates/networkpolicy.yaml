@@ -20,6 +20,7 @@ spec:
   egress:
     # Any address: that of the API server depends on the cluster, and a policy cannot use its name.
     - ports: [{port: 443, protocol: TCP}, {port: 6443, protocol: TCP}]
+    # Only for clusters that give pods a name for the API server instead of an address.
     - to: {{ toJson .Values.dns }}
       ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
     - to: [{namespaceSelector: {}, podSelector: {matchLabels: {fedcore.dev/role: coordinator}}}]

@@ -46,6 +46,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "fedcore.labels" . | nindent 4 }}
 rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, update], resourceNames: [fedcore-operator]}

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import BeforeValidator, ConfigDict, Field, Json
 
 from fedcore._util.process.options import ProcessOptions
+from fedcore_operator.api.profiles import Profile, inherit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-PullPolicy = Literal["Always", "IfNotPresent", "Never"]
 PolicyEntries = Annotated[list[dict[str, Any]], Json]
 """JSON list of peers or rules of a NetworkPolicy, as Kubernetes writes them."""
 
@@ -75,14 +75,8 @@ class OperatorSettings(_Settings):
     """Name of that Secret. The operator creates it at its first start."""
     hub_secret: str = ""
     """Name of the Secret with the hub's key, which the operator creates in its own namespace. Empty: there is no gateway."""
-    coordinator_image: str = Field(min_length=1)
-    """Default image of coordinators."""
-    worker_image: str = Field(min_length=1)
-    """Default image of workers."""
-    coordinator_pull_policy: PullPolicy = "IfNotPresent"
-    """Image pull policy of coordinators. IfNotPresent: images are tagged by version or digest, so a cached one is the right one."""
-    worker_pull_policy: PullPolicy = "IfNotPresent"
-    """Image pull policy of workers."""
+    profiles: Annotated[dict[str, Profile], BeforeValidator(inherit), Json]
+    """JSON map of the profiles by name, with one called ``default``."""
     image_pull_secrets: NameList = ()
     """Names of image pull Secrets, separated by commas. They must exist in the jobs' namespaces."""
     templates: Literal["any", "placement", "none"] = "any"
@@ -102,14 +96,8 @@ class OperatorSettings(_Settings):
     """URL of the package index for the requirements of projects. Empty: the image must satisfy them."""
     project_index_egress: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of egress rules that lead to this index."""
-    requests: Annotated[dict[str, str | int | float], Json] = Field('{"cpu": "100m", "memory": "256Mi"}', validate_default=True)
-    """JSON map of the resources that coordinators and workers request if their job does not specify them."""
-    scratch_size: str = Field("20Gi", min_length=1)
-    """Size limit of each emptyDir volume whose job sets none. A pod that writes more is evicted."""
-    checkpoint_size: str = Field("5Gi", min_length=1)
-    """Size of the checkpoint volume of a job that specifies none."""
-    checkpoint_storage_class: str = ""
-    """StorageClass of that volume. Empty: the cluster's default."""
+    job_log_format: Literal["text", "json"] = "text"
+    """Format of the log lines of coordinators, strategies and workers."""
     network_policy: bool = True
     """Create network policies for each job."""
     dns: PolicyEntries = Field(
@@ -118,16 +106,14 @@ class OperatorSettings(_Settings):
         min_length=1,  # an empty list would allow any address
         validate_default=True,
     )
-    """JSON list of network policy peers that answer DNS: the cluster's own DNS, and caches on the nodes."""
-    worker_egress: PolicyEntries = Field("[]", validate_default=True)
-    """JSON list of egress rules for all workers, in addition to the coordinator and DNS."""
-    coordinator_egress: PolicyEntries = Field("[]", validate_default=True)
-    """JSON list of egress rules for all coordinators, which open no connections themselves. Use it for service mesh sidecars."""
+    """JSON list of network policy peers that answer DNS. In a pod, the operator adds the name servers that the kubelet gives to pods."""
     monitoring_from: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of network policy peers that may scrape coordinators."""
     disruption_budget: bool = True
     """Create a PodDisruptionBudget for the workers of each job."""
     metrics_monitored: bool = False
     """Prometheus scrapes coordinators, so they wait for a last scrape before they exit; see ``spec.metrics.lingerSeconds``."""
+    test_namespace: str = ""
+    """Namespace in which ``check`` tries the profiles that it may use. Empty: the first of ``namespaces``, or else ``default``."""
     progress_poll_seconds: int = Field(10, ge=1, le=300)
     """Seconds between polls of a running coordinator's progress. 10: even a round of a minute is seen several times."""

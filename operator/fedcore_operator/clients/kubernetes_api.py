@@ -142,9 +142,9 @@ class KubernetesApi:
         except (aiohttp.ClientError, asyncio.TimeoutError, OSError, ValueError):  # noqa: UP041 - aiohttp's are subclasses of this name
             return  # the caller lists the objects again, which reveals what is wrong
 
-    async def list_warnings(self, namespace: str, pod_uid: str) -> ApiResponse:
-        """Read the warnings about a pod that has a node."""
-        selector = f"regarding.uid={pod_uid},type=Warning,reason!=FailedScheduling"
+    async def list_warnings(self, namespace: str, uid: str) -> ApiResponse:
+        """Read the warnings about an object, except those of the scheduler."""
+        selector = f"regarding.uid={uid},type=Warning,reason!=FailedScheduling"
         return await self._request("list", _path("Event", namespace), {"fieldSelector": selector})
 
     async def get(self, manifest: Manifest) -> ApiResponse:

@@ -36,7 +36,7 @@ class Permission:
 
 
 JOB_PERMISSIONS = (
-    Permission("fedcore.dev", "federatedjobs", ("get", "list", "watch", "delete")),
+    Permission("fedcore.dev", "federatedjobs", ("get", "list", "watch", "create", "delete")),  # create: for `helm test`
     Permission("fedcore.dev", "federatedjobs/status", ("patch",)),
     Permission("fedcore.dev", "federatedjobs/finalizers", ("update",)),  # for blockOwnerDeletion, if the cluster checks who may set it
     Permission("fedcore.dev", "federatedsites", ("list", "watch")),
@@ -52,6 +52,7 @@ JOB_PERMISSIONS = (
 """In every namespace with jobs."""
 
 OPERATOR_PERMISSIONS = (
+    Permission("", "pods", ("list",)),  # for `helm test`
     Permission("", "secrets", ("create",)),
     Permission("coordination.k8s.io", "leases", ("create",)),
     Permission("coordination.k8s.io", "leases", ("get", "update"), (LEASE,)),

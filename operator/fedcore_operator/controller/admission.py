@@ -15,6 +15,7 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, set_condition
 from fedcore_operator.api.job import RejectedJob
+from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.resources.template_merge import template_problems
@@ -103,7 +104,8 @@ def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None
         return DryRunResult(
             Reason.NO_STORAGE_CLASS,
             "the cluster has no default StorageClass for the volume that keeps the model; name one in "
-            "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the chart's jobs.checkpointVolume.storageClass, "
+            "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the chart's "
+            f"profiles.{profile_name(job)}.checkpointVolume.storageClass, "
             "or do without the model with spec.coordinator.checkpoint.ephemeral: true",
         )
     return None

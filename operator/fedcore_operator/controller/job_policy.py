@@ -7,21 +7,23 @@ dry run of its pods and before each pod creation, since ``workers.data`` may gro
 from __future__ import annotations
 
 import json
-import re
 from typing import TYPE_CHECKING, Any
 
 from fedcore_operator.api.names import QUEUE_LABEL, Role
+from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
     from fedcore_operator.api.job import Job
+    from fedcore_operator.api.profiles import Profile, RoleProfile
     from fedcore_operator.api.settings import OperatorSettings
 
 _POD_FIELDS = {"affinity", "containers", "nodeSelector", "serviceAccountName", "tolerations", "topologySpreadConstraints"}
 _CONTAINER_FIELDS = {"env", "name", "resources"}
 _CLAIM_FIELDS = {"accessModes", "resources", "storageClassName"}
 """Excludes the fields that bind another volume or clone another claim."""
+_PLACEMENT_FIELDS = _POD_FIELDS - {"serviceAccountName"} | {"initContainers"}
 _VALUE_CHARS = 80
 
 
@@ -35,11 +37,16 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
         return [f"metadata.namespace: {job.namespace} is the operator's own, and {rule}"]
     if job.queue is not None:
         return [f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the job without a queue"]
+    profile = find_profile(job, settings.profiles)
+    if profile is None:
+        usable = ", ".join(sorted(name for name, other in settings.profiles.items() if other.allows(job.namespace)))
+        return [f"spec.profile: the namespace {job.namespace} has no profile {profile_name(job)}; it may use {usable}"]
     policy, is_open = _Policy(settings), settings.templates == "any"
     return [
+        *_bucket_problems(job, profile),
         *_project_problems(job, settings),
         *([] if is_open else policy.problems(job)),
-        *policy.credential_problems(job),
+        *policy.credential_problems(job, profile),
     ]
 
 
@@ -50,12 +57,65 @@ def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
     yield f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the administrator to set jobs.projects.allow=always"
 
 
+def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
+    """Yield the ways in which a job could use the coordinator's credentials outside the folder of its namespace.
+
+    The same credentials may serve several namespaces. So the job must neither name another location nor run code in the coordinator.
+    """
+    if not profile.bucket and not _credentials(profile.coordinator):
+        return
+    name, coordinator, prefix = profile_name(job), job.spec.coordinator, profile.bucket_prefix(job.namespace)
+    url = coordinator.checkpoint.url
+    if url is not None and not (prefix and url.startswith(prefix)):
+        rule = f"allows only locations below {prefix}" if prefix else "has no bucket"
+        yield f"spec.coordinator.checkpoint.url: {url} is forbidden; the profile {name} {rule}"
+    template = coordinator.template or {}
+    pod = template.get("spec", {})
+    fields = [
+        *([] if coordinator.image is None else ["image"]),
+        # Annotations can assign a cloud role, or hand this one to the strategy's container.
+        *(f"template.metadata.{field}" for field in template.get("metadata", {}) if field != "labels"),
+        *(f"template.spec.{field}" for field in pod if field not in _PLACEMENT_FIELDS),
+        *(
+            f"template.spec.{group}[{position}].{field}"
+            for group in ("containers", "initContainers")
+            for position, container in enumerate(pod.get(group, []))
+            for field in container
+            if field not in {"name", "resources"}
+        ),
+    ]
+    rule = f"the profile {name} gives the coordinator credentials, so a job may set only its labels, placement and resources"
+    yield from (f"spec.coordinator.{field} is forbidden; {rule}" for field in fields)
+
+
+def _credentials(role: RoleProfile) -> set[tuple[str, str]]:
+    """Return the ServiceAccount and the Secrets that a profile gives to a role, each as its list in ``jobs.allowed`` and its name."""
+    account = [("serviceAccounts", role.service_account_name)] if role.service_account_name else []
+    return {*account, *(("secrets", str(name)) for _, name in _secret_references("", list(role.env)))}
+
+
+def _secret_references(path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the path and name of each Secret in a part of a pod. They are found by Kubernetes' naming, which new fields follow too."""
+    if isinstance(value, list):
+        for position, item in enumerate(value):
+            yield from _secret_references(f"{path}[{position}]", item)
+    elif isinstance(value, dict):
+        for field, below in value.items():
+            if field.lower() == "secretname":
+                yield f"{path}.{field}", below
+            elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(below, dict):
+                yield f"{path}.{field}.name", below.get("name")
+            yield from _secret_references(f"{path}.{field}", below)
+
+
 class _Policy:
     """The rules of ``jobs.templates`` and ``jobs.allowed`` in the chart."""
 
     def __init__(self, settings: OperatorSettings) -> None:
         self._templates = settings.templates
         self._pull_secrets = settings.image_pull_secrets
+        roles = (role for profile in settings.profiles.values() for role in (profile.coordinator, profile.workers))
+        self._reserved = {credential for role in roles for credential in _credentials(role)}
         self._allowed = {
             "images": settings.allowed_images,
             "serviceAccounts": settings.allowed_service_accounts,
@@ -63,12 +123,15 @@ class _Policy:
             "claims": settings.allowed_claims,
         }
 
-    def credential_problems(self, job: Job) -> Iterator[str]:
+    def credential_problems(self, job: Job, profile: Profile) -> Iterator[str]:
         """Yield the ServiceAccounts and Secrets that a job names and may not use."""
-        for part, template in (("coordinator", job.spec.coordinator.template), ("workers", job.spec.workers.template)):
+        for part, template, role in (
+            ("coordinator", job.spec.coordinator.template, profile.coordinator),
+            ("workers", job.spec.workers.template, profile.workers),
+        ):
             path, pod = f"spec.{part}.template.spec", (template or {}).get("spec", {})
             for field in ("serviceAccountName", "serviceAccount"):  # the second is deprecated, but works
-                if pod.get(field) not in (None, "", "default"):  # pods have the default account anyway
+                if pod.get(field) not in (None, "", "default", role.service_account_name):  # pods have these without asking
                     yield from self._name(f"{path}.{field}", pod[field], "serviceAccounts")
             for position, entry in enumerate(pod.get("imagePullSecrets", [])):
                 if entry.get("name") not in self._pull_secrets:  # pods have those of the chart anyway
@@ -78,17 +141,8 @@ class _Policy:
             yield from self._secrets(f"spec.workers.data[{position}].volume", data.volume)
 
     def _secrets(self, path: str, value: Any) -> Iterator[str]:
-        """Check every reference to a Secret in a part of a pod. They are found by Kubernetes' naming, which new fields follow too."""
-        if isinstance(value, list):
-            for position, item in enumerate(value):
-                yield from self._secrets(f"{path}[{position}]", item)
-        elif isinstance(value, dict):
-            for field, below in value.items():
-                if field.lower() == "secretname":
-                    yield from self._name(f"{path}.{field}", below, "secrets")
-                elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(below, dict):
-                    yield from self._name(f"{path}.{field}.name", below.get("name"), "secrets")
-                yield from self._secrets(f"{path}.{field}", below)
+        for location, name in _secret_references(path, value):
+            yield from self._name(location, name, "secrets")
 
     def problems(self, job: Job) -> Iterator[str]:
         """Yield what else ``placement`` or ``none`` forbids."""
@@ -148,11 +202,7 @@ class _Policy:
 
     def _name(self, path: str, name: Any, kind: str) -> Iterator[str]:
         patterns = self._allowed[kind]
-        if name is not None and not any(_matches(str(name), pattern) for pattern in patterns):
+        if (kind, str(name)) in self._reserved:
+            yield f"{path}: {name} is forbidden; it belongs to a profile, and pods get it only through spec.profile"
+        elif name is not None and not matches_any(str(name), patterns):
             yield f"{path}: {name} is forbidden; jobs.allowed.{kind} has {', '.join(patterns) or 'no names'}"
-
-
-def _matches(name: str, pattern: str) -> bool:
-    """Return whether a name matches a pattern, in which ``*`` matches any characters, including the ``{index}`` of a claim."""
-    literal = (re.escape(part) for part in pattern.split("*"))
-    return re.fullmatch(".*".join(literal), name.replace("{index}", "\0"), re.DOTALL) is not None

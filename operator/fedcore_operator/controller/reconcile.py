@@ -28,7 +28,7 @@ from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, restart_coordinator, restart_workers, worker_attempts
 from fedcore_operator.controller.scale_down import remove_workers
 from fedcore_operator.controller.suspend import is_active, reopen, start, suspend_or_resume
-from fedcore_operator.resources.pods import current_images, resolve_images
+from fedcore_operator.resources.pods import current_images
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -133,7 +133,7 @@ def _next_status(status: Status, job: Job, observed: Observation, settings: Oper
         return status
     status = set_accepted(status, job, observed, settings, now)
     status = suspend_or_resume(status, job, observed, now)
-    status = start(status, job, resolve_images(job, settings), now)
+    status = start(status, job, settings, now)
     if not is_active(status, job):
         return _inactive_status(status, job, observed, now)
     status = restart_coordinator(status, job, observed, now)

@@ -8,6 +8,7 @@ from fedcore.spec.status import Continuation, CoordinatorStatus, QuorumStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, is_true, set_condition
 from fedcore_operator.controller.admission import is_accepted
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
+from fedcore_operator.resources.pods import resolve_images
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from fedcore.spec import Status
     from fedcore.spec.status import Images
     from fedcore_operator.api.job import Job
+    from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.observation import Observation
 
 
@@ -23,11 +25,12 @@ def is_active(status: Status, job: Job) -> bool:
     return status.start_time is not None and not job.spec.suspend
 
 
-def start(status: Status, job: Job, images: Images, now: datetime) -> Status:
-    """Return the status with ``startTime``, the images and the volume if the job may start now: its first pods are created next."""
+def start(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
+    """Return the status with ``startTime``, the images and the storage if the job may start now: its first pods are created next."""
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):
         return status
-    return status.model_copy(update={"start_time": now, "images": images, "checkpoint_claim": mounted_claim(job)})
+    storage = {"checkpoint_claim": mounted_claim(job), "checkpoint_url": job.spec.coordinator.checkpoint.url}
+    return status.model_copy(update={"start_time": now, "images": resolve_images(job, settings), **storage})
 
 
 def suspend_or_resume(status: Status, job: Job, observed: Observation, now: datetime) -> Status:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
 from fedcore_operator.api.names import claim_name
+from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source, new_claim
 
@@ -46,11 +47,12 @@ def checkpoint_claim(job: Job, settings: OperatorSettings, coordinator: Manifest
     checkpoint, pod = job.spec.coordinator.checkpoint, coordinator["spec"]
     if checkpoint.claim_name is not None or not has_checkpoint_volume(job):
         return None
-    storage_class = {"storageClassName": settings.checkpoint_storage_class} if settings.checkpoint_storage_class else {}
+    volume = profile_of(job, settings.profiles).checkpoint_volume
+    storage_class = {"storageClassName": volume.storage_class} if volume.storage_class else {}
     reader = {"image": pod["containers"][0]["image"], "pod": {name: pod[name] for name in READER_FIELDS if name in pod}}
     defaults = {
         "metadata": {"labels": {UID_LABEL: job.uid}, "annotations": {READER_ANNOTATION: json.dumps(reader)}},
-        "spec": {"resources": {"requests": {"storage": settings.checkpoint_size}}, **storage_class},
+        "spec": {"resources": {"requests": {"storage": volume.size}}, **storage_class},
     }
     claim = new_claim(job, mounted_claim(job), strategic_merge(defaults, checkpoint.volume_claim_template or {}))
     if checkpoint.when_deleted != "Delete":

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 _OPERATOR_FIELDS: dict[str, Any] = {
     "workers": {"template", "data", "image", "state_claim_template", "state_claim_name"},
     "coordinator": {"template": True, "image": True, "checkpoint": {"when_deleted", "ephemeral"}},
+    "profile": True,
     "resume_count": True,
 }
 """Useless to the coordinator, and some are large."""

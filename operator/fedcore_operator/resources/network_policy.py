@@ -7,15 +7,18 @@ policies of their own on the same labels.
 If a shipped project has requirements, the pods that run its code may also reach the package index: the workers, and the coordinator's if
 it has a strategy.
 
-A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the chart or a policy of the user's: otherwise any job
+A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the profile or a policy of the user's: otherwise any job
 could open a way out of the cluster by naming one.
 """
 
 from __future__ import annotations
 
+import re
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from fedcore_operator.api.names import GATEWAY_LABELS, METRICS_PORT, OPERATOR_LABELS, RPC_PORT, Role
+from fedcore_operator.api.profiles import find_profile
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
 from fedcore_operator.resources.project import may_install
 
@@ -25,14 +28,17 @@ if TYPE_CHECKING:
 
 
 def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
-    """Return the policies of the coordinator and of the workers; none if the settings disable them."""
-    if not settings.network_policy:
+    """Return the policies of the coordinator and of the workers; none if the settings disable them.
+
+    A job that has lost its profile gets none either, so its pods keep running with the policies that they have.
+    """
+    profile = find_profile(job, settings.profiles)
+    if not settings.network_policy or profile is None:
         return ()
     system = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": settings.operator_namespace}}}
     operator = {**system, "podSelector": {"matchLabels": OPERATOR_LABELS}}
     gateway = [{**system, "podSelector": {"matchLabels": GATEWAY_LABELS}}] if job.spec.workers.sites else []
-    # Not to any address, because DNS queries can exfiltrate data to whoever answers them.
-    dns = {"to": settings.dns, "ports": [*_ports("UDP", 53), *_ports("TCP", 53)]}
+    dns = dns_rule(settings)
     index = settings.project_index_egress if may_install(job, settings) else []
     installs = index if job.spec.strategy is not None else []
     resolves_names = bool(installs) or job.spec.coordinator.checkpoint.url is not None
@@ -44,7 +50,7 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
             {"from": [{"podSelector": {"matchLabels": selector(job, Role.WORKER)}}, *gateway], "ports": _ports("TCP", RPC_PORT)},
             {"from": [operator, *settings.monitoring_from], "ports": _ports("TCP", METRICS_PORT)},
         ],
-        egress=[*settings.coordinator_egress, *([dns] if resolves_names else []), *installs],
+        egress=[*profile.coordinator.egress, *([dns] if resolves_names else []), *installs],
     )
     workers = _policy(
         job,
@@ -54,11 +60,22 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
         egress=[
             {"to": [{"podSelector": {"matchLabels": selector(job, Role.COORDINATOR)}}], "ports": _ports("TCP", RPC_PORT)},
             dns,
-            *settings.worker_egress,
+            *profile.workers.egress,
             *index,
         ],
     )
     return coordinator, workers
+
+
+def dns_rule(settings: OperatorSettings) -> Manifest:
+    """Return the egress rule for DNS. It does not allow every address, because queries can exfiltrate data to whoever answers them."""
+    return {"to": settings.dns, "ports": [*_ports("UDP", 53), *_ports("TCP", 53)]}
+
+
+def name_server_peers(resolv_conf: str) -> list[Manifest]:
+    """Return a peer for each name server in a pod's ``/etc/resolv.conf``. No selector matches a server that runs on the node itself."""
+    addresses = (ip_address(found) for found in re.findall(r"^nameserver\s+([0-9A-Fa-f:.]+)", resolv_conf, re.MULTILINE))
+    return [{"ipBlock": {"cidr": f"{address}/{address.max_prefixlen}"}} for address in addresses]
 
 
 def _policy(job: Job, name: str, role: Role, *, ingress: list[Manifest], egress: list[Manifest]) -> Manifest:

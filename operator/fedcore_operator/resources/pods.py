@@ -1,4 +1,4 @@
-"""The pods of a job: secure defaults, with the user's pod template merged over them.
+"""The pods of a job: secure defaults, with the job's profile and then its pod template merged over them.
 
 They are bare pods, not Jobs or a StatefulSet: the operator decides and counts every restart, the coordinator and the workers follow
 different rules, and a single worker can come back into an open round while the others train on.
@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore.spec.status import Images
 from fedcore_operator.api import names
 from fedcore_operator.api.names import Role
+from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
@@ -23,6 +25,7 @@ from fedcore_operator.resources.worker_state import mounted_state_claim, state_c
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
+    from fedcore_operator.api.profiles import Profile, RoleProfile
     from fedcore_operator.api.settings import OperatorSettings
 
 
@@ -52,15 +55,15 @@ def resolve_images(job: Job, settings: OperatorSettings) -> Images:
 
 def current_images(job: Job, settings: OperatorSettings) -> Images:
     """Return the images for a job that starts or continues now."""
-    spec = job.spec
-    return Images(coordinator=spec.coordinator.image or settings.coordinator_image, worker=spec.workers.image or settings.worker_image)
+    spec, profile = job.spec, profile_of(job, settings.profiles)
+    return Images(coordinator=spec.coordinator.image or profile.coordinator.image, worker=spec.workers.image or profile.workers.image)
 
 
 def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attempt: int, input_json: str) -> Manifest:
     """Return the pod of one attempt of the coordinator; ``input_json`` is its `job_input`."""
-    tls = job.spec.security.tls
+    tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
     env = {
-        **_common_env(job, Role.COORDINATOR, attempt),
+        **_common_env(job, settings, Role.COORDINATOR, attempt),
         "FEDCORE_JOB_FILE": f"{_JOB_DIR}/job.json",
         "FEDCORE_RUN_DIR": f"{_STATE_DIR}/{names.run_name(job)}",
         "FEDCORE_TOKEN_KEY_FILE": f"{_KEY_DIR}/token.key",
@@ -68,7 +71,7 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         **({"FEDCORE_METRICS_MONITORED": "1"} if settings.metrics_monitored else {}),
     }
     container = {
-        **_container(Role.COORDINATOR, images.coordinator, settings.coordinator_pull_policy, env),
+        **_container(Role.COORDINATOR, images.coordinator, profile.coordinator.image_pull_policy, env),
         "ports": [
             {"name": "rpc", "containerPort": names.RPC_PORT, "protocol": "TCP"},
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
@@ -112,7 +115,8 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         pod = add_project(job, settings, pod, str(Role.COORDINATOR), runs_code=False)
     if job.spec.strategy is not None:
         pod = add_project(job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY)
-    return _add_limits(strategic_merge(pod, job.spec.coordinator.template or {}), settings)
+    pod = strategic_merge(_add_profile(pod, profile.coordinator), job.spec.coordinator.template or {})
+    return _add_limits(pod, profile, profile.coordinator)
 
 
 def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> Manifest:
@@ -120,7 +124,7 @@ def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> M
     assert job.spec.strategy is not None
     socket, shared = f"{_RUN_DIR}/strategy.sock", _mount("fedcore-strategy", _RUN_DIR)
     sidecar = {
-        **_container(Role.WORKER, images.worker, settings.worker_pull_policy, {"HOME": "/tmp"}),  # noqa: S108 - as for the others
+        **_container(Role.WORKER, images.worker, profile_of(job, settings.profiles).workers.image_pull_policy, _process_env(settings)),
         "name": _STRATEGY,
         "command": ["fedcore", _STRATEGY, job.spec.strategy.entrypoint, f"--socket={socket}"],
         "restartPolicy": "Always",
@@ -137,11 +141,11 @@ def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> M
 
 def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int, attempt: int) -> Manifest:
     """Return the pod of one attempt of a worker."""
-    tls = job.spec.security.tls
+    tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
     path = data_path(job, index)
     state = mounted_state_claim(job, index)
     env = {
-        **_common_env(job, Role.WORKER, attempt),
+        **_common_env(job, settings, Role.WORKER, attempt),
         "FEDCORE_INDEX": str(index),
         "FEDCORE_COORDINATOR": f"{'https' if tls else 'http'}://{names.coordinator_address(job)}",
         "FEDCORE_ENTRYPOINT": job.spec.task.worker_entrypoint,
@@ -153,7 +157,7 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
         **({} if state is None else {"FEDCORE_STATE_DIR": f"{_STATE_DIR}/{names.run_name(job)}"}),
     }
     container = {
-        **_container(Role.WORKER, images.worker, settings.worker_pull_policy, env),
+        **_container(Role.WORKER, images.worker, profile.workers.image_pull_policy, env),
         # Ready means registered with the coordinator. There is no liveness probe: a worker that trains may not answer in time, and the
         # coordinator notices when its heartbeats stop.
         "readinessProbe": {"exec": {"command": ["cat", _READY_FILE]}, "periodSeconds": 15, "timeoutSeconds": 5, "failureThreshold": 1},
@@ -194,8 +198,8 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
     metadata = child_metadata(job, names.pod_name(job, index, attempt), labels)
     metadata["annotations"] = {_DEFAULT_CONTAINER: str(Role.WORKER)}
     pod = add_project(job, settings, {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}, str(Role.WORKER))
-    pod = add_data(job, index, strategic_merge(pod, job.spec.workers.template or {}), str(Role.WORKER))
-    return _add_limits(pod, settings)
+    pod = add_data(job, index, strategic_merge(_add_profile(pod, profile.workers), job.spec.workers.template or {}), str(Role.WORKER))
+    return _add_limits(pod, profile, profile.workers)
 
 
 def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
@@ -258,15 +262,22 @@ def _container(role: Role, image: str, pull_policy: str, env: dict[str, str]) ->
     }
 
 
-def _common_env(job: Job, role: Role, attempt: int) -> dict[str, str]:
+def _process_env(settings: OperatorSettings) -> dict[str, str]:
     return {
         "HOME": "/tmp",  # noqa: S108 - the root is read-only, and libraries write below their home
+        **({"FEDCORE_LOG_FORMAT": "json"} if settings.job_log_format == "json" else {}),
+    }
+
+
+def _common_env(job: Job, settings: OperatorSettings, role: Role, attempt: int) -> dict[str, str]:
+    return {
+        **_process_env(settings),
         "FEDCORE_JOB": job.name,
         "FEDCORE_NAMESPACE": job.namespace,
         "FEDCORE_ROLE": str(role),
         "FEDCORE_ATTEMPT": str(attempt),
         "FEDCORE_TERMINATION_FILE": _TERMINATION_FILE,
-        "FEDCORE_METRICS_HOST": "0.0.0.0",  # noqa: S104 - network policies decide who reaches the port
+        "FEDCORE_METRICS_HOST": ALL_INTERFACES,  # network policies decide who reaches the port
         **({} if job.spec.security.tls else {"FEDCORE_INSECURE": "1"}),
     }
 
@@ -297,28 +308,39 @@ def _secret_volume(name: str, secret: str, files: dict[str, str] | None = None) 
     return {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440, **items}}
 
 
-def _add_limits(pod: Manifest, settings: OperatorSettings) -> Manifest:
-    """Return the pod with default size limits for emptyDir volumes and default resource requests for our containers.
+def _add_profile(pod: Manifest, role: RoleProfile) -> Manifest:
+    """Return the pod with the placement and identity of its profile."""
+    spec = {
+        "nodeSelector": role.node_selector,
+        "affinity": role.affinity,
+        "tolerations": list(role.tolerations),
+        "serviceAccountName": role.service_account_name,
+        "containers": [{"name": pod["spec"]["containers"][0]["name"], "env": list(role.env)}],
+    }
+    return strategic_merge(pod, {"spec": {name: value for name, value in spec.items() if value}})
+
+
+def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
+    """Return the pod with the profile's size limit for emptyDir volumes and its resources for our containers, unless the job sets them.
 
     Otherwise a pod could fill the disk of its node, and would be the first to be evicted if another one does.
     """
     spec = pod["spec"]
     own, *others = spec["containers"]
     volumes = [
-        {**volume, "emptyDir": {"sizeLimit": settings.scratch_size, **volume["emptyDir"]}}
+        {**volume, "emptyDir": {"sizeLimit": profile.scratch_size, **volume["emptyDir"]}}
         if isinstance(volume.get("emptyDir"), dict)
         else volume
         for volume in spec["volumes"]
     ]
-    sidecars = [_add_requests(one, settings) if one.get("name") == _STRATEGY else one for one in spec.get("initContainers", ())]
-    containers = {"containers": [_add_requests(own, settings), *others], **({"initContainers": sidecars} if sidecars else {})}
+    sidecars = [_add_resources(one, role) if one.get("name") == _STRATEGY else one for one in spec.get("initContainers", ())]
+    containers = {"containers": [_add_resources(own, role), *others], **({"initContainers": sidecars} if sidecars else {})}
     return {**pod, "spec": {**spec, **containers, "volumes": volumes}}
 
 
-def _add_requests(container: Manifest, settings: OperatorSettings) -> Manifest:
+def _add_resources(container: Manifest, role: RoleProfile) -> Manifest:
+    requests = role.resources.get("requests", {})
     match container:
         case {"resources": {"limits": {} as limits}}:  # they are the requests too, unless the job sets those
-            requests = {name: amount for name, amount in settings.requests.items() if name not in limits}
-        case _:
-            requests = settings.requests
-    return strategic_merge({"resources": {"requests": requests}}, container)
+            requests = {name: amount for name, amount in requests.items() if name not in limits}
+    return strategic_merge({"resources": {**role.resources, "requests": requests}}, container)

@@ -1,4 +1,4 @@
-"""``python -m fedcore_operator run | check | hub``: start the operator, report what it lacks in a cluster, or start the gateway's hub."""
+"""``python -m fedcore_operator run | check | hub``: start the operator, test its installation, or start the gateway's hub."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
@@ -14,6 +15,7 @@ from aiohttp import web
 from kopf._cogs.structs.references import Insights  # nothing public tells whether kopf has found what to watch
 from prometheus_client import CollectorRegistry
 
+from fedcore._util.process.addresses import host_port
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.spec import KIND
@@ -24,7 +26,9 @@ from fedcore_operator.clients.permissions import missing_requirements
 from fedcore_operator.errors import CredentialsError, NoClusterError
 from fedcore_operator.metrics.counters import OperatorCounters
 from fedcore_operator.metrics.exposition import StateCollector, metrics_handler
+from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
+from fedcore_operator.runtime.check import check_installation
 from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.health import Health
 from fedcore_operator.runtime.hub import run_hub
@@ -63,6 +67,8 @@ def main(arguments: list[str]) -> int:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_USAGE
     configure_logging(settings)
+    if "KUBERNETES_SERVICE_HOST" in os.environ:  # in a pod, whose name servers are those of the jobs' pods too
+        settings = settings.model_copy(update={"dns": [*settings.dns, *name_server_peers(Path("/etc/resolv.conf").read_text("utf-8"))]})
     try:
         return asyncio.run(_run(settings, only_check=arguments == ["check"]))
     except (NoClusterError, CredentialsError) as error:
@@ -81,8 +87,10 @@ async def _run(settings: OperatorSettings, *, only_check: bool) -> int:
         if missing:
             return EXIT_NOT_READY
         if only_check:
-            print("CRD installed, all permissions granted")
-            return 0
+            print("ok: the CRDs are installed, and the operator has its permissions", flush=True)
+            results = await check_installation(kube, settings)
+            print("\n".join(f"{result.level}: {result.text}" for result in results))
+            return EXIT_NOT_READY if any(result.level == "error" for result in results) else 0
         credentials = await open_credentials(kube, settings)
         if settings.hub_secret:
             await create_hub_key(kube, settings, credentials)
@@ -142,7 +150,6 @@ class _Operator:
 
     async def _watch(self) -> None:
         scope: dict[str, Any] = {"namespaces": self._settings.namespaces} if self._settings.namespaces else {"clusterwide": True}
-        host = f"[{self._settings.bind_address}]" if ":" in self._settings.bind_address else self._settings.bind_address
         # kopf identifies itself by this variable. Without it kopf looks up the name of the user, which our uid does not have in a
         # container.
         os.environ["POD_ID"] = self._elector.identity
@@ -157,7 +164,7 @@ class _Operator:
             ),
             insights=self._insights,
             standalone=True,
-            liveness_endpoint=f"http://{host}:{self._settings.health_port}/healthz",
+            liveness_endpoint=f"http://{host_port(self._settings.bind_address, self._settings.health_port)}/healthz",
             **scope,
         )
 

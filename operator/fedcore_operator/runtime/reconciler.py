@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal
 from fedcore._util.process.log import log_event, log_failure
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
+from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import dry_run_result, error_class, needs_dry_run, storage_problem
 from fedcore_operator.controller.events import recent_end_events
@@ -142,6 +143,8 @@ class Reconciler:
         pods = tuple(pod for raw_pod in created if (pod := parse_pod(raw_pod, job.uid)) is not None)
         now = datetime.now(UTC)
         cpu_seconds = time.process_time() - cpu_started
+        if not isinstance(job, RejectedJob):
+            job = with_bucket(job, self._settings.profiles)
         if not isinstance(job, RejectedJob) and job.spec.workers.sites:
             job = with_sites(job, await self.sites.read(key.namespace), self._executor.credentials.coordinator_key(job), now)
         pods = await self._warnings.add(key, pods, now)

@@ -5,10 +5,13 @@ Its handlers only fill the cache and the queue: kopf logs an exception in a hand
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import kopf
 
+from fedcore._util.process.addresses import host_port
 from fedcore_operator.api.names import GROUP, JOB_LABEL, PLURAL, ROLE_LABEL, SITES, VERSION, Role
 
 if TYPE_CHECKING:
@@ -58,7 +61,11 @@ def watch_handlers(
 
     @kopf.on.login(registry=registry)
     async def login(**arguments: Any) -> kopf.ConnectionInfo | None:
-        return kopf.login_with_service_account(**arguments) or kopf.login_with_kubeconfig(**arguments)
+        in_pod = kopf.login_with_service_account(**arguments)
+        if in_pod is None or "KUBERNETES_SERVICE_HOST" not in os.environ:
+            return kopf.login_with_kubeconfig(**arguments)
+        # kopf would connect to kubernetes.default.svc, but the operator's network policy may not lead to the cluster's DNS.
+        return replace(in_pod, server=f"https://{host_port(os.environ['KUBERNETES_SERVICE_HOST'], os.environ['KUBERNETES_SERVICE_PORT'])}")
 
     @kopf.on.event(GROUP, VERSION, PLURAL, registry=registry)
     async def job_event(event: kopf.RawEvent, **_: Any) -> None:

@@ -1,18 +1,21 @@
 """Settings from environment variables."""
 
+import json
+
 import pytest
 
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore_operator.api.settings import OperatorSettings
+from support.operator_objects import DEFAULT_PROFILE
 
-REQUIRED = {"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_COORDINATOR_IMAGE": "c:1", "FEDCORE_WORKER_IMAGE": "w:1"}
+REQUIRED = {"FEDCORE_OPERATOR_NAMESPACE": "fedcore", "FEDCORE_PROFILES": json.dumps({"default": DEFAULT_PROFILE})}
 
 
 def test_lists_and_json():
     settings = OperatorSettings.read(
-        {**REQUIRED, "FEDCORE_NAMESPACES": "a, b", "FEDCORE_WORKER_EGRESS": '[{"to": []}]', "FEDCORE_NETWORK_POLICY": "no"}
+        {**REQUIRED, "FEDCORE_NAMESPACES": "a, b", "FEDCORE_MONITORING_FROM": '[{"to": []}]', "FEDCORE_NETWORK_POLICY": "no"}
     )
-    assert (settings.namespaces, settings.worker_egress, settings.network_policy) == (("a", "b"), [{"to": []}], False)
+    assert (settings.namespaces, settings.monitoring_from, settings.network_policy) == (("a", "b"), [{"to": []}], False)
     assert OperatorSettings.read(REQUIRED).monitoring_from == []
 
 
@@ -23,7 +26,9 @@ def test_every_setting_is_documented():
 @pytest.mark.parametrize(
     ("environment", "message"),
     [
-        pytest.param({}, "FEDCORE_WORKER_IMAGE is required", id="missing"),
+        pytest.param({}, "FEDCORE_PROFILES is required", id="missing"),
+        pytest.param({**REQUIRED, "FEDCORE_PROFILES": "{}"}, "a profile called default", id="no default profile"),
+        pytest.param({**REQUIRED, "FEDCORE_PROFILES": '{"default": {"namespaces": []}}'}, "for all namespaces", id="a restricted default"),
         pytest.param({**REQUIRED, "FEDCORE_LOG_LEVEL": "loud"}, "FEDCORE_LOG_LEVEL: ", id="unknown value"),
         pytest.param({**REQUIRED, "FEDCORE_MONITORING_FROM": "[{"}, "FEDCORE_MONITORING_FROM: Invalid JSON", id="invalid JSON"),
         pytest.param({**REQUIRED, "FEDCORE_DNS": "[]"}, "FEDCORE_DNS: ", id="DNS anywhere"),

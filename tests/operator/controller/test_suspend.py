@@ -4,7 +4,6 @@ import pytest
 
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.suspend import start, suspend_or_resume
-from fedcore_operator.resources.pods import resolve_images
 from support.operator_objects import NOW, SETTINGS, make_job, make_pod, make_status, observe, running_status
 
 ACCEPTED = ("Accepted", "True", "Valid")
@@ -23,7 +22,7 @@ ACCEPTED = ("Accepted", "True", "Valid")
 )
 def test_start(status, changes, generation, starts):
     job = make_job(changes, status, generation=generation)
-    started = start(status, job, resolve_images(job, SETTINGS), NOW)
+    started = start(status, job, SETTINGS, NOW)
     assert (started.start_time == NOW, started.images is not None) == (starts, starts)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints, run_volume_source
 from fedcore_operator.resources.pods import dry_run_manifests
-from support.operator_objects import SETTINGS, UID, make_job, running_status
+from support.operator_objects import SETTINGS, UID, make_job, make_settings, running_status
 
 NEW = "mnist-0f3c5a7e-checkpoint"
 
@@ -37,8 +37,8 @@ def test_a_job_that_has_started_keeps_its_volume():
     assert mounted(make_job({}, running_status(checkpointClaim="first"))) == "first"
 
 
-def test_the_template_wins_over_the_chart():
-    settings = SETTINGS.model_copy(update={"checkpoint_size": "9Gi", "checkpoint_storage_class": "slow"})
+def test_the_template_wins_over_the_profile():
+    settings = make_settings({"checkpointVolume": {"size": "9Gi", "storageClass": "slow"}})
     spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": "slow", "resources": {"requests": {"storage": "9Gi"}}}
     assert created({}, settings)["spec"] == spec
     claim = created({"volumeClaimTemplate": {"metadata": {"labels": {"a": "b"}}, "spec": {"storageClassName": "gp3"}}}, settings)

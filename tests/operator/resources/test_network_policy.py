@@ -1,7 +1,7 @@
 """Network policies of a job."""
 
-from fedcore_operator.resources.network_policy import network_policies
-from support.operator_objects import SETTINGS, make_job
+from fedcore_operator.resources.network_policy import name_server_peers, network_policies
+from support.operator_objects import SETTINGS, make_job, make_settings
 
 WORKERS = {"fedcore.dev/job": "mnist", "fedcore.dev/role": "worker"}
 COORDINATOR = {"fedcore.dev/job": "mnist", "fedcore.dev/role": "coordinator"}
@@ -12,9 +12,8 @@ def test_network_policies():
     cache = {"ipBlock": {"cidr": "169.254.20.10/32"}}
     egress = {"to": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]}
     mesh = {"to": [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "istio-system"}}}]}
-    settings = SETTINGS.model_copy(
-        update={"monitoring_from": [peer], "worker_egress": [egress], "coordinator_egress": [mesh], "dns": [cache]}
-    )
+    settings = make_settings({"workers": {"egress": [egress]}, "coordinator": {"egress": [mesh]}})
+    settings = settings.model_copy(update={"monitoring_from": [peer], "dns": [cache]})
     coordinator, workers = network_policies(make_job(), settings)
     assert coordinator["metadata"]["name"] == "mnist-coordinator"
     assert coordinator["spec"] == {
@@ -60,6 +59,11 @@ def test_only_jobs_with_sites_can_be_reached_through_the_gateway():
 def test_a_bucket_opens_only_dns():
     coordinator, _ = network_policies(make_job({"coordinator.checkpoint.url": "s3://bucket/run"}), SETTINGS)
     assert [rule["to"] for rule in coordinator["spec"]["egress"]] == [SETTINGS.dns]
+
+
+def test_the_name_servers_of_a_pod_become_peers():
+    resolv_conf = "search ns.svc.cluster.local\n# nameserver 8.8.8.8\nnameserver 172.20.0.10\nnameserver fd12:3456::a\noptions ndots:5\n"
+    assert name_server_peers(resolv_conf) == [{"ipBlock": {"cidr": "172.20.0.10/32"}}, {"ipBlock": {"cidr": "fd12:3456::a/128"}}]
 
 
 def test_disabled():

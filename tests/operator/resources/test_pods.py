@@ -8,7 +8,7 @@ from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore_operator.resources.pods import coordinator_pod, dry_run_manifests, resolve_images, worker_pod
 from fedcore_operator.resources.template_merge import COORDINATOR_ENV, RESERVED_PATHS, WORKER_ENV
-from support.operator_objects import SETTINGS, UID, make_job, make_status
+from support.operator_objects import SETTINGS, UID, make_job, make_settings, make_status
 
 SECURITY = {
     "runAsNonRoot": True,
@@ -94,7 +94,7 @@ def test_coordinator_pod():
                         {"name": "FEDCORE_ROLE", "value": "coordinator"},
                         {"name": "FEDCORE_ATTEMPT", "value": "2"},
                         {"name": "FEDCORE_TERMINATION_FILE", "value": "/dev/termination-log"},
-                        {"name": "FEDCORE_METRICS_HOST", "value": "0.0.0.0"},
+                        {"name": "FEDCORE_METRICS_HOST", "value": "::"},
                         {"name": "FEDCORE_JOB_FILE", "value": "/etc/fedcore/job/job.json"},
                         {"name": "FEDCORE_RUN_DIR", "value": "/var/lib/fedcore/mnist-0f3c5a7e"},
                         {"name": "FEDCORE_TOKEN_KEY_FILE", "value": "/etc/fedcore/key/token.key"},
@@ -162,7 +162,7 @@ def test_worker_pod():
         "FEDCORE_ATTEMPT": "2",
         "FEDCORE_TOKEN_FILE": "/etc/fedcore/join/token",
         "FEDCORE_TERMINATION_FILE": "/dev/termination-log",
-        "FEDCORE_METRICS_HOST": "0.0.0.0",
+        "FEDCORE_METRICS_HOST": "::",
         "FEDCORE_INDEX": "3",
         "FEDCORE_COORDINATOR": "https://mnist.ns.svc:8470",
         "FEDCORE_ENTRYPOINT": "my.task:make",
@@ -217,10 +217,18 @@ def test_recorded_images_win_over_those_of_the_job():
 
 
 def test_settings():
-    settings = SETTINGS.model_copy(update={"metrics_monitored": True, "image_pull_secrets": ("a",), "worker_pull_policy": "Always"})
+    settings = make_settings({"workers": {"imagePullPolicy": "Always"}})
+    settings = settings.model_copy(update={"metrics_monitored": True, "image_pull_secrets": ("a",)})
     assert env(coordinator(settings=settings))["FEDCORE_METRICS_MONITORED"] == "1"
     assert coordinator(settings=settings)["spec"]["imagePullSecrets"] == [{"name": "a"}]
     assert worker(settings=settings)["spec"]["containers"][0]["imagePullPolicy"] == "Always"
+
+
+def test_all_containers_log_json_on_request():
+    settings = SETTINGS.model_copy(update={"job_log_format": "json"})
+    pod = coordinator({"strategy": {"entrypoint": "study:Newton"}}, settings=settings)["spec"]
+    containers = [*pod["containers"], *pod["initContainers"], *worker(settings=settings)["spec"]["containers"]]
+    assert [{"name": "FEDCORE_LOG_FORMAT", "value": "json"} in one["env"] for one in containers] == [True, True, True]
 
 
 def test_pod_template():

@@ -10,10 +10,17 @@ metadata:
 spec:
   {{- include "fedcore.pod" . | nindent 2 }}
   restartPolicy: Never
+  {{- with .Values.nodeSelector }}
+  nodeSelector: {{ toJson . }}
+  {{- end }}
+  {{- with .Values.tolerations }}
+  tolerations: {{ toJson . }}
+  {{- end }}
   containers:
     - name: check
       command: [python, -m, fedcore_operator, check]
       {{- include "fedcore.container" . | nindent 6 }}
+      resources: {{- toYaml .Values.resources | nindent 8 }}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
   volumes:
