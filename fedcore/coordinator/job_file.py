@@ -2,7 +2,7 @@
 
 The file holds either a plain FederatedJob, or a job together with instructions from a supervisor such as the operator: ``{name, namespace,
 uid, generation, spec, gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
-continuations}``.
+continuations, code}``.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class JobInput:
     """How each worker's last process exited, for display."""
     continuations: int = 0
     """How many times the supervisor has asked to continue the run after it ended. It is read only at startup."""
+    code: str | None = None
+    """Identifies the code of the workers and the strategy, if the supervisor knows it. It is read only at startup."""
 
 
 class _End(BaseModel):
@@ -56,6 +58,7 @@ class _Instructions(BaseModel):
     end: _End | None = None
     exits: tuple[Annotated[WorkerExited | WorkerGaveUp, Field(discriminator="event")], ...] = ()
     continuations: int = 0
+    code: str | None = None
 
 
 def read_job_input(path: Path) -> JobInput:
@@ -87,7 +90,7 @@ def read_job_input(path: Path) -> JobInput:
             [Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"]) for found in error.errors()]
         ) from None
     cause, end = (None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end))
-    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations)
+    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations, given.code)
 
 
 def changes(before: JobInput, after: JobInput) -> list[Input]:

@@ -46,7 +46,7 @@ from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.delivery import Delivery
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key
-from fedcore.protocol.events import CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
+from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.reporting.run_directory import (
@@ -59,6 +59,7 @@ from fedcore.reporting.run_directory import (
     find_undelivered,
     lock_run_dir,
     name_process,
+    read_code,
     read_end,
     reopen_run,
 )
@@ -238,7 +239,8 @@ class Coordinator:
     def _check_run_directory(self) -> int | None:
         """Return None if the job can run in its directory, or else an exit code.
 
-        If the run has already ended, and the supervisor has not asked to continue it, report the same end again.
+        If the run has already ended, and the supervisor has not asked to continue it, report the same end again. So does a run that
+        cannot continue, unless the job has other code, which would take the credit for its result.
         """
         job, run_dir, termination_file = self._input.job, self._options.run_dir, self.storage.termination_file
         try:
@@ -253,7 +255,9 @@ class Coordinator:
         try:
             check_same_run(job, run_dir)
         except RunMismatchError as error:
-            return repeat_end(end, run_dir, termination_file, f"cannot continue: {error}")
+            if self._input.code != read_code(run_dir):
+                raise StartupError(f"the job's code would not run, because {self.storage.describe(error)}") from None
+            return repeat_end(end, run_dir, termination_file, f"cannot continue: {self.storage.describe(error)}")
         return None
 
     def exit(self, exit_code: int) -> int:
@@ -366,12 +370,15 @@ class Coordinator:
                 "seed": job.spec.seed,
                 "aggregation": job.spec.algorithm_name,
                 "evaluators": job.spec.workers.evaluators or None,
+                "code": self._input.code,
             }
             event_log.append(RunStarted.model_validate({"run_id": run_id, "job": job.name, **engine.size, **settings}))
         else:
             if resumed is not None:
                 append_missing_events(event_log, resumed)
             event_log.append(CoordinatorResumed(round=engine.current_round + 1, version=engine.version))
+            if (previous := read_code(options.run_dir)) != self._input.code:
+                event_log.append(CodeChanged(round=engine.current_round + 1, code=self._input.code, previous=previous))
             if past.size is None or engine.size != past.size.model_dump(include=set(engine.size)):
                 event_log.append(SpecChanged(**engine.size))
         for event in recovery.events:

@@ -74,7 +74,7 @@ class Event(BaseModel):
 class RunStarted(Event):
     """The first coordinator of the run has started."""
 
-    omitted_if_none = frozenset({"evaluators"})
+    omitted_if_none = frozenset({"evaluators", "code"})
 
     event: Literal["run_started"] = "run_started"
     run_id: str = ""
@@ -95,6 +95,8 @@ class RunStarted(Event):
     """``spec.aggregation.algorithm``, or ``strategy``."""
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
+    code: str | None = None
+    """On a cluster: the start of the project's digest and the workers' image, for example ``project=3fa9c2d81b07 image=default``."""
 
 
 class CoordinatorResumed(Event):
@@ -118,6 +120,18 @@ class RunContinued(Event):
     """Time since the previous event."""
     continuations: int = 0
     """How often the operator has asked to continue the run."""
+
+
+class CodeChanged(Event):
+    """The run continues with another project or image."""
+
+    event: Literal["code_changed"] = "code_changed"
+    round: int
+    """First round that the new code computes."""
+    code: str | None = None
+    """The new code, as in ``run_started``; null outside a cluster."""
+    previous: str | None = None
+    """The code until then."""
 
 
 class RolledBack(Event):
@@ -574,6 +588,7 @@ LogEvent: TypeAlias = (
     RunStarted
     | CoordinatorResumed
     | RunContinued
+    | CodeChanged
     | RolledBack
     | FileDamaged
     | ClockJumped

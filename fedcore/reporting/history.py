@@ -9,6 +9,7 @@ from fedcore._util.text import first_names, natural_order
 from fedcore.protocol.events import (
     BaselineMissing,
     ClientStateLost,
+    CodeChanged,
     CoordinatorResumed,
     Event,
     FileDamaged,
@@ -209,6 +210,8 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
             return "coordinator_resumed", f"the coordinator was restarted after round {event.version}"
         case RunContinued():
             return "run_continued", f"the run was continued{f' after it had ended: {event.reason}' if event.reason else ''}"
+        case CodeChanged():
+            return "code_changed", f"the run has used other code since round {event.round}{f' ({event.code})' if event.code else ''}"
         case RolledBack():
             return "rolled_back", f"the run went back to the model of round {event.version or 0}: {event.problem}"
         case ClientStateLost():

@@ -72,6 +72,8 @@ class Manifest(BaseModel):
     run_id: str = ""
     uid: str = ""
     """Of the FederatedJob that last ran the run; empty outside a cluster."""
+    code: str | None = None
+    """The code of that job; see `fedcore.protocol.events.RunStarted`."""
     earlier_continuations: int = 0
     """Added to that job's own count of continuations, which starts at 0."""
     published: bool = False

@@ -119,12 +119,14 @@ class WorkingCopy:
             self._requests.shutdown()
             self._pruning.shutdown()
 
-    def take_over(self, job: FederatedJob, attempt: tuple[str, int] | None = None) -> None:
+    def take_over(self, job: FederatedJob, attempt: tuple[str, int] | None = None, code: str | None = None) -> None:
         """Become the only writer of the location, and replace the content of the run directory by that of the bucket.
 
         If the location is empty, the directory stays as it is, so the first commit moves a local run to the bucket. If it belongs to
         another job, nothing is changed and its coordinator keeps running. Nor does a pod that starts late, on a node that was cut
         off, take over from a later ``attempt``; see `Manifest`.
+
+        A job on a cluster may continue its own run with other ``code``, but not the run of an earlier job.
         """
         self.bucket.check_conditional_writes(PROBES)
         checked = None
@@ -136,7 +138,11 @@ class WorkingCopy:
             if attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0] and attempt < found.attempt:
                 raise SupersededError(f"a later coordinator has taken over {self.bucket.url}; this one stops without writing to it")
             if checked != (checked := (found.run_id, found.files.get(JOB))):
-                self._check_location(job, found, is_new_job=attempt is not None and attempt[0] != found.uid)
+                self._check_location(job, found)
+                is_same_job = attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0]
+                if code and found.code and code != found.code and not is_same_job:
+                    advice = "submit a new job with another prefix in spec.coordinator.checkpoint.url"
+                    raise BucketError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
                 continue  # that took time, in which the predecessor may have committed
             writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
             taken = found.model_copy(update={**writer, "serial": found.serial + 1})
@@ -151,7 +157,7 @@ class WorkingCopy:
         if SUMMARY in self.manifest.files and not self.manifest.published and (self._run_dir / MODEL).exists():
             self.publish()
 
-    def _check_location(self, job: FederatedJob, found: Manifest, *, is_new_job: bool) -> None:
+    def _check_location(self, job: FederatedJob, found: Manifest) -> None:
         url, run_dir = self.bucket.url, self._run_dir
         if not found.epoch and (other := [key for key in self.bucket.keys() if not key.startswith((PROBES, MANIFEST))]):  # noqa: SIM118
             if Manifest.read(self.bucket)[0].epoch:  # a run has just started there
@@ -163,13 +169,9 @@ class WorkingCopy:
             if damaged := download_file(self.bucket, found.files[JOB], Path(folder, JOB)):
                 raise BucketError(f"{damaged[0]}, the run's {JOB}, is missing or damaged; restore it from a backup")
             try:
-                before = check_same_job(job, Path(folder))
+                check_same_job(job, Path(folder))
             except RunMismatchError as error:
                 raise BucketError(describe_mismatch(error, Path(folder), url)) from None
-        # The job that has started the run may continue it with corrected code. A new job would pass off the old model as its result.
-        old, new = before.spec.project, job.spec.project
-        if is_new_job and old is not None and new is not None and old.sha256 != new.sha256:
-            raise BucketError(f"{url} contains a run of different code ({old.sha256[:12]}, not {new.sha256[:12]}); choose another prefix")
         if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
             raise BucketError(f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose another directory")
 

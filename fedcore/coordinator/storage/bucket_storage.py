@@ -15,7 +15,7 @@ from fedcore._util.process.log import log_event
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.coordinator.object_storage.manifest import STORED
-from fedcore.coordinator.object_storage.working_copy import WorkingCopy
+from fedcore.coordinator.object_storage.working_copy import WorkingCopy, describe_mismatch
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.run_storage import RunStorage
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
     from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
+    from fedcore.reporting.run_directory import RunMismatchError
 
 EVENTS_SECONDS = 30.0
 """Interval at which events are committed between checkpoints. These commits are also how an idle coordinator learns that another one has
@@ -60,7 +61,7 @@ class BucketStorage(RunStorage):
         self._held_back.unlink(missing_ok=True)
         with self._committing():
             try:
-                self._copy.take_over(self._given.job, self._attempt)
+                self._copy.take_over(self._given.job, self._attempt, self._given.code)
             except BucketUnavailableError as error:
                 hint = "; check that a network policy lets the coordinator reach the store" if self._given.uid else ""
                 raise BucketUnavailableError(f"{error}{hint}") from None
@@ -70,6 +71,10 @@ class BucketStorage(RunStorage):
         elif uid and manifest.run_id:  # creating the job again is a request to continue its run
             self.earlier_continuations = count_continuations(self._run_dir) + 1
         log_event("bucket_opened", url=self._copy.bucket.url, epoch=manifest.epoch, restored=bool(manifest.run_id))
+
+    def describe(self, error: RunMismatchError) -> str:
+        """Return the message with the bucket's URL."""
+        return describe_mismatch(error, self._run_dir, self._copy.bucket.url)
 
     def checkpoints(self, keep: int) -> CheckpointStore:
         """Return a store that commits each global model."""
@@ -127,7 +132,7 @@ class BucketStorage(RunStorage):
 
     def _commit_all(self) -> None:
         with self._committing():
-            self._copy.commit(STORED, uid=self._given.uid, earlier_continuations=self.earlier_continuations)
+            self._copy.commit(STORED, uid=self._given.uid, code=self._given.code, earlier_continuations=self.earlier_continuations)
 
     def _commit_events(self) -> None:
         """Commit the logs. Nothing depends on this commit, so an outage is only logged: it may be over before the next checkpoint."""

@@ -12,6 +12,8 @@ from fedcore.protocol.run_files import SUM, VERSIONS
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore.reporting.run_directory import RunMismatchError
+
 
 class RunStorage:
     """A run that is durable as soon as its directory is synced. Subclasses also keep it elsewhere.
@@ -31,6 +33,10 @@ class RunStorage:
 
     def open(self) -> None:
         """Bring the run directory up to date, before anything reads it."""
+
+    def describe(self, error: RunMismatchError) -> str:
+        """Return the message of an error about the run directory, with the location that the user knows."""
+        return str(error)
 
     def checkpoints(self, keep: int) -> CheckpointStore:
         """Return the store for global models, of which the last ``keep`` are kept."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from fedcore_operator.api.names import Role
 from fedcore_operator.resources.project import shipped_weights
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
         "generation": job.generation,
         "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS),
         "gone": ",".join(map(str, sorted(given_up))),
+        "code": _code(job),
     }
     if (weights := shipped_weights(job)) is not None:
         data["spec"]["task"]["initialWeights"] = weights
@@ -65,6 +67,19 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
     if ending is not None:
         data["end"] = {"reason": ending.reason, "message": ending.message}
     return json.dumps(data, separators=(",", ":"), sort_keys=True)
+
+
+def _code(job: Job) -> str:
+    """Return what identifies the code of a run: the job's project and the workers' image.
+
+    The operator's default image is not named, so that a run in a bucket can continue after an upgrade or on another cluster.
+    """
+    project, workers = job.spec.project, job.spec.workers
+    image = workers.image or "default"
+    match workers.template:
+        case {"spec": {"containers": list(containers)}}:
+            image = next((one.get("image", image) for one in containers if isinstance(one, dict) and one.get("name") == Role.WORKER), image)
+    return f"image={image}" if project is None else f"project={project.sha256[:12]} image={image}"
 
 
 def _exit_event(worker: WorkerIndex, last: LastExit) -> dict[str, Any]:

@@ -196,6 +196,38 @@ def test_a_job_that_is_created_again_continues_the_run_and_can_be_continued(tmp_
     assert published_value() == 4
 
 
+@pytest.mark.parametrize("rounds", [1, 2])
+def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
+    complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
+    before = manifest()
+    for continuations in (0, 1):
+        other = Pod(tmp_path / f"other-{continuations}", rounds, uid="second", code="image=b", continuations=continuations)
+        assert main.run(other.options) == 2
+        assert f"{URL} contains a run of other code (image=a, not image=b); submit a new job with" in other.termination["message"]
+    assert manifest() == before
+
+
+@pytest.mark.parametrize("uid", ["first", "created again"])
+def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_path, uid):
+    complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
+    assert main.run(Pod(tmp_path / "same", rounds=1, uid=uid, code="image=a").options) == 0
+    assert complete(Pod(tmp_path / "changed", rounds=2, uid=uid, code="image=b", continuations=1)) == [2]
+    last = Pod(tmp_path / "unchanged", rounds=3, uid=uid, code="image=b", continuations=2)
+    assert complete(last) == [3]
+    assert [event["code"] for event in last.events("run_started")] == ["image=a"]
+    assert [(event["round"], event["previous"], event["code"]) for event in last.events("code_changed")] == [(2, "image=a", "image=b")]
+    assert main.run(Pod(tmp_path / "old code", rounds=3, uid="third", code="image=a").options) == 2
+
+
+@pytest.mark.parametrize("first", [pytest.param({"uid": ""}, id="a local run"), pytest.param({"code": "image=a"}, id="the same job")])
+def test_code_that_would_not_train_does_not_succeed_with_the_old_model(tmp_path, first):
+    complete(Pod(tmp_path / "first", rounds=1, **first))
+    idle = Pod(tmp_path / "idle", rounds=1, code="image=b", continuations=1)
+    assert main.run(idle.options) == 2
+    assert f"code would not run, because {URL} contains a run that has completed its 1 round" in idle.termination["message"]
+    assert complete(Pod(tmp_path / "longer", rounds=2, code="image=b", continuations=2)) == [2]
+
+
 @pytest.mark.parametrize(("suffix", "damage"), [("safetensors", "flipped"), ("safetensors", "missing"), ("json", "missing")])
 def test_a_damaged_object_is_a_damaged_checkpoint(tmp_path, suffix, damage):
     with Pod(tmp_path / "old").running() as worker:

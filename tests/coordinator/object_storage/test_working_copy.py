@@ -3,7 +3,7 @@
 import json
 import operator
 import os
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 
 import obstore
 import pytest
@@ -291,24 +291,6 @@ def test_another_job_is_refused_and_the_running_one_goes_on(machine, job, messag
         machine("new").start(job)
     assert objects() == before
     old.close_round(1)
-
-
-@pytest.mark.parametrize(
-    ("uid", "digit", "is_refused"),
-    [
-        pytest.param("second", "b", True, id="a new job with other code"),
-        pytest.param("second", "a", False, id="a new job with the same code"),
-        pytest.param("first", "b", False, id="the same job with corrected code"),
-    ],
-)
-def test_the_code_is_part_of_a_runs_identity(machine, uid, digit, is_refused):
-    first, second = (make_job(project={"configMaps": ["code"], "sha256": one * 64}) for one in ("a", digit))
-    old = machine("old")
-    old.copy.take_over(first, ("first", 1))
-    old.begin(first)
-    old.copy.commit(uid="first")
-    with pytest.raises(BucketError, match=r"different code .*; choose another prefix") if is_refused else nullcontext():
-        machine("new").copy.take_over(second, (uid, 2))
 
 
 def test_a_prefix_with_other_objects_is_refused(machine):

@@ -2,6 +2,8 @@
 
 from datetime import UTC, datetime
 
+import pytest
+
 from fedcore.coordinator.job_file import read_job_input
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp
 from fedcore.spec.status import Ending, LastExit, WorkerIndex
@@ -38,3 +40,18 @@ def test_unset_fields_are_left_out_since_a_coordinator_from_before_an_upgrade_ma
     job = make_job()
     assert job.spec.privacy is None
     assert "null" not in job_input(job, (), None)
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({}, "image=default"),
+        ({"project": {"configMaps": ["a"], "sha256": "a" * 64}, "workers.image": "mine:1"}, "project=aaaaaaaaaaaa image=mine:1"),
+        ({"workers.template": {"spec": {"containers": [{"name": "proxy", "image": "proxy:1"}, {"name": "worker"}]}}}, "image=default"),
+        ({"workers.template": {"spec": {"containers": [{"name": "worker", "image": "mine:2"}]}}}, "image=mine:2"),
+    ],
+)
+def test_the_code_is_the_project_and_the_image_that_the_job_names(tmp_path, changes, code):
+    path = tmp_path / "job.json"
+    path.write_text(job_input(make_job(changes), (), None))
+    assert read_job_input(path).code == code
