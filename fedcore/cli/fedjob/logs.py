@@ -1,4 +1,4 @@
-"""``kubectl fedjob logs``: print the logs of a job's pods, each line with the name of its pod.
+"""``kubectl fedjob logs``: print the logs of all containers of a job's pods, each line with the name of its pod.
 
 The operator keeps the pod of each current attempt and of the one before it, whose log shows why it ended.
 """
@@ -16,20 +16,22 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import first_names, printable
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, ApiError, CommandError
-from fedcore.cli.fedjob.pods import COORDINATOR, WORKER, newest_first_by_index
+from fedcore.cli.fedjob.pods import COORDINATOR, WORKER, container_statuses, newest_first_by_index
 from fedcore.cli.fedjob.watcher import JobSource, JobWatcher
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from fedcore.cli.fedjob.api_client import Http
-    from fedcore.cli.fedjob.pods import PodSummary
+    from fedcore.cli.fedjob.pods import ContainerSummary, PodSummary
     from fedcore.cli.fedjob.snapshot import Snapshot
 
 _MAX_FOLLOWED = 100
 _LOOK_SECONDS = 1.0
 _UNREACHABLE_SECONDS = 120.0
 _AGAIN_SECONDS = 1.0
+_LAST_LINES_SECONDS = 3.0
+"""Time to read the logs of containers that outlive the job, such as the proxy of a service mesh."""
 _COLORS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
 _STAMPED = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\S*) (.*)", re.DOTALL)
 
@@ -44,6 +46,24 @@ class LogsOptions:
     previous: bool = False
     follow: bool = False
     tail: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Log:
+    """The log of one container."""
+
+    pod: PodSummary
+    container: ContainerSummary
+
+    @property
+    def is_main(self) -> bool:
+        """Whether it is the coordinator's or the worker's own."""
+        return self.container.name == self.pod.role
+
+    @property
+    def name(self) -> str:
+        """Prefix of its lines."""
+        return self.pod.name if self.is_main else f"{self.pod.name}/{self.container.name}"
 
 
 def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
@@ -64,9 +84,9 @@ def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
         _follow(source, snapshot, options, printer)
         return 0
     for pod in chosen:
-        if pod.started:
-            printer.print_log(pod)
-        else:
+        for container in pod.containers:
+            printer.print_log(_Log(pod, container))
+        if not pod.started and not (pod.over and pod.containers):
             print(
                 f"{pod.name} has no log yet: {pod.waits_for or 'it is starting'}{f': {pod.message}' if pod.message else ''}",
                 file=sys.stderr,
@@ -85,7 +105,7 @@ def select(snapshot: Snapshot, options: LogsOptions) -> list[PodSummary]:
             selected = [pod for pod in pods if pod.attempt == options.attempt]
         elif options.previous:
             current = snapshot.attempts.get(index, pods[0].attempt + 1)
-            selected = [pod for pod in pods if pod.attempt < current and pod.started][:1]
+            selected = [pod for pod in pods if pod.attempt < current and pod.containers][:1]
         else:
             selected = pods
         chosen += reversed(selected)
@@ -109,62 +129,79 @@ class _Printer:
         self._color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
         self._lock = threading.Lock()
         self.closed = threading.Event()
-        """Set when standard output is closed."""
+        """Set when standard output is closed, and by `close`."""
 
-    def print_log(self, pod: PodSummary) -> None:
-        """Print the log of a pod until now, or an error on stderr if the pod no longer exists."""
+    def print_log(self, log: _Log) -> None:
+        """Print a log until now, or an error on stderr if the pod no longer exists."""
+        if log.container.restarted:
+            self._print_lines(log, previous="true")
+        self._print_lines(log)
+
+    def follow_log(self, log: _Log) -> None:
+        """Print a log until it ends or the output is closed."""
+        with suppress(BrokenPipeError):
+            if log.container.restarted:
+                with suppress(ApiError):  # `_follow` reports it, or retries
+                    self._print_lines(log, previous="true")
+            self._follow(log)
+
+    def close(self) -> None:
+        """Print nothing more."""
+        with self._lock:
+            self.closed.set()
+
+    def _print_lines(self, log: _Log, **query: str) -> None:
         try:
-            for line in self._lines(pod, "", follow=False):
-                self._print(pod, _STAMPED.sub(rb"\2", line))
+            for line in self._lines(log, **query):
+                self._print(log, _STAMPED.sub(rb"\2", line))
         except ApiError as error:
             if error.code not in {400, 404}:
                 raise
-            print(f"{pod.name}: {error}", file=sys.stderr)
+            print(f"{log.name}: {error}", file=sys.stderr)
 
-    def follow_log(self, pod: PodSummary) -> None:
-        """Print the log of a pod until it ends or standard output is closed."""
-        with suppress(BrokenPipeError):
-            self._follow(pod)
-
-    def _follow(self, pod: PodSummary) -> None:
+    def _follow(self, log: _Log) -> None:
         """Follow a log. Resume from the last line if the connection breaks, because load balancers close idle connections."""
         last = ""
         while not self.closed.is_set():
             resumed = last
             try:
-                for line in self._lines(pod, last, follow=True):
+                for line in self._lines(log, follow="true", **({"sinceTime": last} if last else {})):
                     stamped = _STAMPED.fullmatch(line)
                     last = last if stamped is None else stamped[1].decode()
                     if stamped is None or last > resumed:  # sinceTime has whole seconds only
-                        self._print(pod, line if stamped is None else stamped[2])
-                if self._has_ended(pod):
+                        self._print(log, line if stamped is None else stamped[2])
+                if self.has_ended(log):
                     return
             except ApiError as error:
                 if error.code in {400, 401, 403, 404}:
-                    print(f"{pod.name}: {error}", file=sys.stderr)
+                    print(f"{log.name}: {error}", file=sys.stderr)
                     return
             self.closed.wait(_AGAIN_SECONDS)
 
-    def _has_ended(self, pod: PodSummary) -> bool:
-        raw = self._source.http.get(f"/api/v1/namespaces/{self._source.namespace}/pods/{pod.name}")
-        states = [one.get("state") or {} for one in (raw.get("status") or {}).get("containerStatuses") or [] if one.get("name") == pod.role]
-        return any("terminated" in state for state in states)
+    def has_ended(self, log: _Log) -> bool:
+        """Return whether a container has exited for good. A sidecar is restarted until its pod ends."""
+        pod = self._source.http.get(f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}")
+        status, name = pod.get("status") or {}, log.container.name
+        if status.get("phase") in {"Succeeded", "Failed"}:
+            return True
+        if any(one["name"] == name and one.get("restartPolicy") == "Always" for one in pod["spec"].get("initContainers") or []):
+            return False
+        return any(one["name"] == name and "terminated" in (one.get("state") or {}) for one in container_statuses(status))
 
-    def _lines(self, pod: PodSummary, since: str, *, follow: bool) -> Iterator[bytes]:
-        query = {"container": pod.role, "timestamps": "true"} | ({"follow": "true"} if follow else {})
-        if since:
-            query["sinceTime"] = since
-        elif self._options.tail is not None:
+    def _lines(self, log: _Log, **query: str) -> Iterator[bytes]:
+        if self._options.tail is not None and "sinceTime" not in query:
             query["tailLines"] = str(self._options.tail)
-        path = f"/api/v1/namespaces/{self._source.namespace}/pods/{pod.name}/log"
-        return self._source.http.lines(path, None if follow else 60.0, **query)
+        path = f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}/log"
+        return self._source.http.lines(path, None if "follow" in query else 60.0, container=log.container.name, timestamps="true", **query)
 
-    def _print(self, pod: PodSummary, line: bytes) -> None:
+    def _print(self, log: _Log, line: bytes) -> None:
         text = printable(line.decode(errors="replace").rstrip("\r\n").expandtabs())
-        name = f"[{pod.name}]"
+        name, index = f"[{log.name}]", log.pod.index
         if self._color:
-            name = f"\x1b[{_COLORS[(pod.index + 1 if pod.index is not None else 0) % len(_COLORS)]}m{name}\x1b[0m"
+            name = f"\x1b[{_COLORS[(index + 1 if index is not None else 0) % len(_COLORS)]}m{name}\x1b[0m"
         with self._lock:
+            if self.closed.is_set():
+                raise BrokenPipeError
             try:
                 print(name, text, flush=self._options.follow)
             except BrokenPipeError:
@@ -174,16 +211,17 @@ class _Printer:
 
 def _follow(source: JobSource, snapshot: Snapshot, options: LogsOptions, printer: _Printer) -> None:
     """Follow the logs of current and later pods until the job has ended."""
-    threads: dict[str, threading.Thread] = {}
+    threads: dict[str, tuple[_Log, threading.Thread]] = {}
 
     def follow_started(pods: Iterable[PodSummary]) -> None:
-        for pod in pods:
-            if pod.name in threads or not pod.started:
+        for log in (_Log(pod, container) for pod in pods for container in pod.containers):
+            if log.name in threads:
                 continue
-            if sum(thread.is_alive() for thread in threads.values()) >= _MAX_FOLLOWED:
+            if sum(thread.is_alive() for _, thread in threads.values()) >= _MAX_FOLLOWED:
                 raise CommandError(f"cannot follow more than {_MAX_FOLLOWED} logs at once; select some with --index or --role", USAGE)
-            threads[pod.name] = threading.Thread(target=printer.follow_log, args=(pod,), name=pod.name, daemon=True)
-            threads[pod.name].start()
+            thread = threading.Thread(target=printer.follow_log, args=(log,), name=log.name, daemon=True)
+            thread.start()
+            threads[log.name] = log, thread
 
     follow_started(select(snapshot, options))
     watcher = JobWatcher(source)
@@ -201,6 +239,18 @@ def _follow(source: JobSource, snapshot: Snapshot, options: LogsOptions, printer
             snapshot = found
             follow_started(select(snapshot, options))
     watcher.stop()
-    for thread in threads.values():
-        while thread.is_alive() and not printer.closed.is_set():
+    _read_to_end(threads.values(), printer)
+
+
+def _read_to_end(threads: Collection[tuple[_Log, threading.Thread]], printer: _Printer) -> None:
+    """Wait for the logs of a job that has ended, except for those of further containers that keep running."""
+    for log, thread in threads:
+        while log.is_main and thread.is_alive() and not printer.closed.is_set():
             thread.join(_LOOK_SECONDS)
+    deadline = time.monotonic() + _LAST_LINES_SECONDS
+    for log, thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+        with suppress(ApiError):  # the pod is gone
+            while thread.is_alive() and not printer.closed.is_set() and printer.has_ended(log):
+                thread.join(_LOOK_SECONDS)
+    printer.close()

@@ -323,12 +323,14 @@ def logs(
     previous: Annotated[bool, typer.Option("--previous", "-p", help="Show the previous attempt, for example to see why it ended.")] = False,
     attempt: Annotated[int | None, typer.Option(min=1, help="Show only this attempt, the last number in a pod's name.")] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep streaming until the job ends, including from new pods.")] = False,
-    tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per pod. Default: all.")] = None,
+    tail: Annotated[int | None, typer.Option(min=0, help="Number of recent lines to show per container. Default: all.")] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Print the logs of a job's pods, prefixing each line with the pod name.
+
+    Lines of further containers, such as the strategy's, have the container's name too.
 
     If a pod replaced another, the log of its immediate predecessor is printed first. Older logs are not kept.
     """

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import one_line
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
 COORDINATOR, WORKER = "coordinator", "worker"
 ROLE, INDEX, ATTEMPT = "fedcore.dev/role", "fedcore.dev/index", "fedcore.dev/attempt"
@@ -16,6 +16,15 @@ IMAGE_PULL_FAILED = "ImagePullFailed"
 _IMAGE = {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "RegistryUnavailable", "ImageInspectError"}
 """The kubelet alternates between these reasons for an image that it cannot pull."""
 _STARTING = {"", "ContainerCreating", "PodInitializing"}
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerSummary:
+    """A container that runs or has run."""
+
+    name: str
+    restarted: bool
+    """Whether it has a second log, from before its last restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +37,9 @@ class PodSummary:
     attempt: int
     ready: bool = False
     started: bool = False
-    """Whether its container runs or has run, so that there is a log."""
+    """Whether its main container runs or has run."""
+    containers: tuple[ContainerSummary, ...] = ()
+    """The containers that have a log, init containers and sidecars first."""
     over: bool = False
     deleting: bool = False
     waits_for: str = ""
@@ -38,7 +49,7 @@ class PodSummary:
 
     @property
     def role(self) -> str:
-        """Role of the pod, which is also the name of its container."""
+        """Role of the pod, which is also the name of its main container."""
         return COORDINATOR if self.index is None else WORKER
 
 
@@ -73,11 +84,25 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
         attempt=attempt,
         ready=bool(container.get("ready")),
         started="running" in state or bool(ended),
+        containers=tuple(_started_containers(status)),
         over=bool(ended) or status.get("phase") in {"Succeeded", "Failed"},
         deleting="deletionTimestamp" in metadata,
         waits_for=waits_for,
         message=one_line(message or str(status.get("message") or "")),
     )
+
+
+def container_statuses(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the statuses of all containers in a pod's status, init containers and sidecars first."""
+    return [*(status.get("initContainerStatuses") or []), *(status.get("containerStatuses") or [])]
+
+
+def _started_containers(status: Mapping[str, Any]) -> Iterator[ContainerSummary]:
+    for container in container_statuses(status):
+        has_started = bool({"running", "terminated"} & set(container.get("state") or {}))
+        ran_before = "terminated" in (container.get("lastState") or {})
+        if has_started or ran_before:  # while it waits for a restart, its current log is that of its last run
+            yield ContainerSummary(container["name"], restarted=has_started and ran_before)
 
 
 def _waits_for(status: Mapping[str, Any], state: Mapping[str, Any]) -> tuple[str, str]:

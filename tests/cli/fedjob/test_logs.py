@@ -11,11 +11,12 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from fedcore.cli.fedjob import logs as logs_module
 from fedcore.cli.fedjob.api_client import Http
 from fedcore.cli.fedjob.errors import ApiError, CommandError
 from fedcore.cli.fedjob.logs import LogsOptions, logs, select
 from fedcore.cli.fedjob.watcher import JobSource
-from support.fedjob_objects import ended, job, last_exit, running, snapshot, up, waiting
+from support.fedjob_objects import ended, job, last_exit, pod, running, snapshot, up, waiting
 
 JOB = "/apis/fedcore.dev/v1alpha1/namespaces/ns/federatedjobs/mnist"
 PODS = "/api/v1/namespaces/ns/pods"
@@ -29,8 +30,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         url = urlsplit(self.path)
         answer = self.server.answers.get(url.path, (404, "404 page not found\n"))
-        self.server.asked.append((url.path, {key: values[0] for key, values in parse_qs(url.query).items()}))
-        code, body = answer(self.server.asked[-1][1]) if callable(answer) else answer
+        query = {key: values[0] for key, values in parse_qs(url.query).items()}
+        self.server.asked.append((url.path, query))
+        code, body = answer(query) if callable(answer) else answer
         data = (body if isinstance(body, str) else json.dumps(body)).encode()
         self.send_response(code)
         self.send_header("Content-Length", str(len(data)))
@@ -135,6 +137,58 @@ def test_logs_are_printed_pod_by_pod(api, capsys):
         "mnist-worker-1-1 has no log yet: ImagePullFailed: no such image",
     ]
     assert (f"{PODS}/mnist-coordinator-1/log", {"container": "coordinator", "timestamps": "true", "tailLines": "5"}) in api.asked
+
+
+RUNNING, EXITED = {"running": {}}, {"terminated": {"exitCode": 1}}
+
+
+def with_strategy(raw, **status):
+    raw["spec"]["initContainers"] = [{"name": "strategy", "restartPolicy": "Always"}]
+    raw["status"]["initContainerStatuses"] = [{"name": "strategy", **status}]
+    return raw
+
+
+@pytest.mark.parametrize("follow", [False, True])
+@pytest.mark.parametrize(
+    ("status", "logs_of_strategy"),
+    [
+        pytest.param({"state": EXITED}, ["now"], id="ended"),
+        pytest.param({"state": RUNNING, "lastState": EXITED}, ["before", "now"], id="restarted"),
+        pytest.param({"state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": EXITED}, ["now"], id="waits for its restart"),
+        pytest.param({"state": {"waiting": {"reason": "PodInitializing"}}}, [], id="never started"),
+    ],
+)
+def test_all_containers_are_shown(api, capsys, status, logs_of_strategy, follow):
+    coordinator, path = with_strategy(ended(), **status), f"{PODS}/mnist-coordinator-1"
+    api.answers |= {JOB: (200, job(("Failed", "True", "StrategyFailed", ""))), PODS: (200, {"items": [coordinator]})}
+    api.answers |= {path: (200, coordinator), f"{path}/log": lambda query: log_of((1, "before" if "previous" in query else "now"))}
+    assert logs(api.http, "ns", "mnist", LogsOptions(follow=follow)) == 0
+    lines = capsys.readouterr().out.splitlines()
+    lines.remove("[mnist-coordinator-1] now")
+    assert lines == [f"[mnist-coordinator-1/strategy] {text}" for text in logs_of_strategy]
+    assert {query["container"] for _, query in api.asked if query.get("container")} == {"coordinator", *(["strategy"] if lines else [])}
+
+
+def test_previous_shows_a_pod_that_failed_in_an_init_container(api, capsys):
+    failed = pod(1, phase="Failed", initContainerStatuses=[{"name": "fetch", "state": EXITED}])
+    api.answers |= {JOB: (200, running(workerIndexes=SECOND_ATTEMPT)), PODS: (200, {"items": [failed]})}
+    api.answers[f"{PODS}/mnist-worker-1-1/log"] = log_of((1, "no such file"))
+    assert logs(api.http, "ns", "mnist", LogsOptions(previous=True)) == 0
+    assert capsys.readouterr() == ("[mnist-worker-1-1/fetch] no such file\n", "")
+
+
+def test_following_ends_with_the_job_although_a_container_keeps_running(api, capsys, monkeypatch):
+    monkeypatch.setattr(logs_module, "_LAST_LINES_SECONDS", 0)
+    coordinator, path = ended(code=0), f"{PODS}/mnist-coordinator-1"
+    coordinator["status"]["phase"] = "Running"
+    coordinator["status"]["containerStatuses"].append({"name": "proxy", "state": RUNNING})
+    api.answers |= {JOB: (200, job(("Complete", "True", "Completed", ""))), PODS: (200, {"items": [coordinator]})}
+    api.answers |= {path: (200, coordinator), f"{path}/log": log_of((1, "one"))}
+    assert logs(api.http, "ns", "mnist", LogsOptions(follow=True)) == 0
+    for thread in threading.enumerate():
+        if thread.name == "mnist-coordinator-1/proxy":
+            thread.join()
+    assert "[mnist-coordinator-1] one" in capsys.readouterr().out
 
 
 def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):

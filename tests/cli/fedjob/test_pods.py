@@ -25,7 +25,7 @@ from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, wa
             id="evicted",
         ),
         pytest.param(
-            pod(0, initContainerStatuses=[{"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]),
+            pod(0, initContainerStatuses=[{"name": "fetch", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]),
             {"waits_for": "CrashLoopBackOff"},
             id="init",
         ),
