@@ -7,18 +7,19 @@ import sys
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import typer
 
 from fedcore.cli.hints import ARGUMENTS, HintingCommand, HintingGroup
 from fedcore.cli.init import DEFAULT, templates
+from fedcore.cli.repeated_options import parse_assignments, parse_each
 from fedcore.cli.site import app as site_app
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator
 
 _USAGE = 2
 _INTERRUPTED = 130
@@ -35,7 +36,6 @@ _PRELOAD = (
     "numpy.random",
 )
 """What the processes of a local run import."""
-Parsed = TypeVar("Parsed")
 
 
 class _FedcoreGroup(HintingGroup):
@@ -83,21 +83,6 @@ def fedcore(
     version: Annotated[bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")] = False,
 ) -> None:
     """Federated learning on this computer or on Kubernetes, from the same job file."""
-
-
-def _parsed(flag: str, parse: Callable[[str], Parsed], texts: Sequence[str] | None) -> list[Parsed]:
-    """Parse the values of a repeatable option. An invalid one is a usage error that names the option."""
-    try:
-        return [parse(text) for text in texts or ()]
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint=flag) from None
-
-
-def _assignment(text: str) -> tuple[str, str]:
-    path, equals, value = text.partition("=")
-    if not equals or not path.strip():
-        raise ValueError(f'invalid assignment "{text}"; allowed: PATH=VALUE, for example spec.quorum.percent=100')
-    return path.strip(), value
 
 
 _FAULTS = "Fault injection"
@@ -217,8 +202,8 @@ def run(
         from fedcore.reporting.trackers import split_names
         from fedcore.supervision.fault_injection import parse_kill, parse_slow
 
-    kills, slows = _parsed("--kill", parse_kill, kill), _parsed("--slow", parse_slow, slow)
-    overrides = _parsed("--set", _assignment, assignments)
+    kills, slows = parse_each("--kill", parse_kill, kill), parse_each("--slow", parse_slow, slow)
+    overrides = parse_assignments(assignments)
     for path, value in (("spec.workers.replicas", workers), ("spec.rounds", rounds), ("spec.seed", seed)):
         if value is not None:
             overrides.append((path, str(value)))
@@ -284,7 +269,7 @@ def sweep(
         from fedcore.cli.sweep import sweep as sweep_now
         from fedcore.local.sweep.grid import parse_axis
 
-    axes, overrides = _parsed("--grid", parse_axis, grid), tuple(_parsed("--set", _assignment, assignments))
+    axes, overrides = parse_each("--grid", parse_axis, grid), tuple(parse_assignments(assignments))
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
 
 
@@ -474,7 +459,7 @@ def validate(
     """
     from fedcore.cli.validate import validate as validate_now
 
-    raise typer.Exit(validate_now(jobs, _parsed("--set", _assignment, assignments), resolved=resolved, trial=trial))
+    raise typer.Exit(validate_now(jobs, parse_assignments(assignments), resolved=resolved, trial=trial))
 
 
 @_command(

@@ -253,7 +253,8 @@ class LivePage:
         location, done = short(self._run_dir), f"{self._state.completed} of {self._state.rounds} rounds"
         if self._namespace:
             n = f"-n {self._namespace}"
-            names = {"n": n, "logs": f"kubectl fedjob logs {self._job} {n}", "again": f"run `kubectl fedjob resume {self._job} {n}`"}
+            again = f"run the command that `kubectl fedjob why {self._job} {n}` names"
+            names = {"n": n, "logs": f"kubectl fedjob logs {self._job} {n}", "again": again}
             results = f"`kubectl fedjob report {self._job} {n}` fetches the results and writes the report."
         else:
             names = {"n": "", "logs": f"fedcore logs {location}", "again": "run the job again"}

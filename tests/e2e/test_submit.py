@@ -2,7 +2,10 @@
 
 import base64
 import hashlib
+import json
 import random
+import re
+import shlex
 import subprocess
 import sys
 import time
@@ -41,6 +44,33 @@ model = {"sum": np.zeros(1)}
 for epoch in fedcore.epochs(1, model, samples=1):
     model["sum"] += int(sys.argv[1]) + 1
 """
+STRATEGY = """
+import numpy as np
+from fedcore.strategy import Request, Strategy
+from fedcore.tasks import Trained
+
+class Relay(Strategy):
+    def request(self, state, round):
+        return Request("train", state)
+
+    def update(self, state, replies):
+        if replies["sum"][0] == 3:
+            raise KeyError("typo")
+        return {"sum": replies["sum"].copy()}
+
+class Count:
+    def __init__(self, context):
+        self.start = float(context.parameters["start"])
+
+    def samples(self):
+        return 1
+
+    def initial_weights(self, seed):
+        return {"sum": np.full(1, self.start)}
+
+    def train(self, weights, work):
+        return Trained({"sum": weights["sum"] + 1}, 1)
+"""
 
 
 @pytest.fixture
@@ -66,11 +96,9 @@ def test_three_commands_bring_the_model_to_the_laptop(fedjob, cluster, namespace
     assert all(np.isfinite(tensor).all() and tensor.any() for tensor in load_file(model).values())
     assert job.status().images.worker == numpy_worker_image
 
-    assert "--replace" in fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1]
+    assert re.search("--continue.*--replace", fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1])
     before, uid = shipped(job), job.get("fj", "mine")["metadata"]["uid"]
-    text = (tmp_path / "mine/job.yaml").read_text()
-    (tmp_path / "mine/job.yaml").write_text(text.replace("  rounds: 5", "  rounds: 5\n  suspend: true"))
-    fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach")
+    fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach", "--set=spec.suspend=true")
     assert job.get("fj", "mine")["metadata"]["uid"] != uid
     assert shipped(job) == before != []
     job.kubectl("delete", "fj", "mine")
@@ -93,6 +121,33 @@ def test_a_script_runs_from_the_shipped_folder(fedjob, tmp_path):
     fedjob("submit", str(folder))
     fedjob("report", "script", "--model", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [3.0]
+
+
+def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command_that_why_prints(fedjob, cluster, namespace, tmp_path):
+    folder, job = tmp_path / "project", Job(cluster, namespace, "fixed")
+    folder.mkdir()
+    (folder / "task.py").write_text(STRATEGY)
+    spec = {"rounds": 5, "strategy": {"entrypoint": "task:Relay"}, "task": {"entrypoint": "task:Count"}, "workers": {"replicas": 1}}
+    manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "other"}, "spec": spec}
+    (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
+    assert "StrategyFailed after 2 rounds" in fedjob("submit", str(folder), "--name=fixed", "--set=spec.task.parameters.start=0", code=1)
+    assert re.search(r'\[fixed-coordinator-1/strategy] .*raise KeyError\(\\?"typo', fedjob("logs", "fixed"))
+    first = job.get("fj", "fixed")["spec"]["project"]["sha256"]
+
+    (folder / "task.py").write_text(STRATEGY.replace('raise KeyError("typo")', "pass").replace('["sum"] + 1}', '["sum"] + 100}'))
+    command = shlex.split(re.findall("`kubectl fedjob (.*?)`", fedjob("why", "fixed"))[0])
+    refused = fedjob.ended(fedjob.start(*command, "--set=spec.task.parameters.start=1"), 2)[1]
+    assert "spec.task.parameters is immutable" in refused
+    assert len(shipped(job)) == 1
+    assert "Succeeded: 5 rounds" in fedjob(*command)
+
+    fedjob("report", "fixed", "--model", f"--run-dir={tmp_path / 'run'}")
+    assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [2 * 1 + 3 * 100]
+    events = [json.loads(line) for line in (tmp_path / "run/events.jsonl").read_text().splitlines()]
+    codes = [f"project={digest[:12]} image=default" for digest in (first, job.get("fj", "fixed")["spec"]["project"]["sha256"])]
+    assert [[one["round"], one["previous"], one["code"]] for one in events if one["event"] == "code_changed"] == [[3, *codes]]
+    job.kubectl("delete", "fj", "fixed")
+    wait_until("the deletion of both projects", lambda: not shipped(job))
 
 
 def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothing(fedjob, operator, cluster, namespace, tmp_path):

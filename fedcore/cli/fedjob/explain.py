@@ -186,9 +186,22 @@ def explain(snapshot: Snapshot, now: datetime) -> str:
             text.add(sentence, *todo)
     namespace = f"-n {snapshot.namespace}"
     logs = f"kubectl fedjob logs {snapshot.name} {namespace}"
-    resume = f"continue the job with `kubectl fedjob resume {snapshot.name} {namespace}`"
-    again = resume if snapshot.claim or snapshot.url else "delete the job and apply it again"
-    return text.paragraphs(job=snapshot.name, n=namespace, logs=logs, again=again)
+    return text.paragraphs(job=snapshot.name, n=namespace, logs=logs, again=_again(snapshot))
+
+
+def _again(snapshot: Snapshot) -> str:
+    """Say how to run a job again after its failure."""
+    name, namespace, origin = snapshot.name, snapshot.namespace, snapshot.origin
+    resume = f"`kubectl fedjob resume {name} -n {namespace}`"
+    if not (snapshot.claim or snapshot.url):
+        return (
+            "delete the job and apply it again" if origin is None else f"start over with `{origin.command(name, namespace, '--replace')}`"
+        )
+    if origin is None:
+        return f"continue the job with {resume}"
+    return (
+        f"ship your changes and continue the job with `{origin.command(name, namespace, '--continue')}`; {resume} would run the old files"
+    )
 
 
 def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:

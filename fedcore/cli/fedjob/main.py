@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import typer
 
 from fedcore.cli.help import CliCommand, CliGroup
+from fedcore.cli.repeated_options import parse_assignments
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -154,13 +155,20 @@ def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None
 
 
 @_command(
-    epilog="Examples: [bold]kubectl fedjob submit my-project[/bold]  ·  [bold]kubectl fedjob submit my-project --dry-run > all.yaml[/bold]"
+    epilog="Examples: [bold]kubectl fedjob submit my-project --set spec.rounds=20[/bold]  ·  "
+    "[bold]kubectl fedjob submit my-project --continue[/bold]  ·  [bold]kubectl fedjob submit my-project --dry-run > all.yaml[/bold]"
 )
 def submit(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder with a job.yaml, or a job file, whose folder is shipped.")],
     *,
     name: Annotated[str | None, typer.Option(help="Name of the job. Default: the job file's.")] = None,
     image: Annotated[str | None, typer.Option(help="Image of the workers. Default: the job file's, or the operator's.")] = None,
+    assignments: Annotated[
+        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+    ] = None,
+    continues: Annotated[
+        bool, typer.Option("--continue", help="Ship the folder to a job that has ended, and continue from its latest checkpoint.")
+    ] = False,
     replace: Annotated[bool, typer.Option("--replace", help="Delete a job of the same name first. Its volume is kept by default.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Return when the job is accepted, instead of watching it.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the objects as YAML, without contacting the cluster.")] = False,
@@ -175,20 +183,25 @@ def submit(
     Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too few workers, 4 cluster unreachable or
     access denied, 130 interrupted.
     """
+    if continues and (replace or dry_run):
+        raise typer.BadParameter("cannot be combined with --replace or --dry-run", param_hint="--continue")
     from fedcore.cli.fedjob.kubectl import Kubectl, Target
-    from fedcore.cli.fedjob.submit import SubmitOptions, prepare
+    from fedcore.cli.fedjob.submit import SubmitOptions, continue_job, prepare
     from fedcore.cli.fedjob.submit import submit as create
     from fedcore.cli.fedjob.watch import WatchOptions
     from fedcore.cli.fedjob.watch import watch as watch_now
 
     with _errors():
-        submission = prepare(folder, SubmitOptions(name, namespace, image))
+        submission = prepare(folder, SubmitOptions(name, namespace, image, tuple(parse_assignments(assignments))))
     if dry_run:
         print(submission.to_yaml(), end="")
         return
     target = Target(submission.namespace, context, kubeconfig)
     with _cluster(target.namespace, context, kubeconfig) as (http, chosen):
-        create(http, Kubectl(target, chosen), submission, replace=replace)
+        if continues:
+            continue_job(http, Kubectl(target, chosen), submission)
+        else:
+            create(http, Kubectl(target, chosen), submission, replace=replace)
         job = shlex.join([submission.name, "-n", chosen, *target.flags])
         if detach:
             print(f"next: kubectl fedjob watch {job}")
@@ -242,7 +255,7 @@ def resume(
 ) -> None:
     """Continue a job from its latest checkpoint.
 
-    The job may have failed, have succeeded or be suspended.
+    The job may have failed, have succeeded or be suspended. It runs the same files as before; submit --continue ships changed ones.
 
     Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
     """

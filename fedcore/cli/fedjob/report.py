@@ -133,7 +133,7 @@ def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> i
 
 def _find_run(source: JobSource, claim: str | None) -> Snapshot:
     """Return the job, or the latest run that a deleted job of this name has left, or the run on a given claim."""
-    if claim is None and source.exists():
+    if claim is None and source.find() is not None:
         return source.read()
     runs = retained_runs(source.http, source.namespace, source.name)
     chosen = [run for run in runs if claim in {None, run.claim}]

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from fedcore.cli.fedjob.errors import USAGE, CommandError
+from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
 from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.protocol.reasons import EndReason
 
@@ -35,7 +35,7 @@ def spec_changes(snapshot: Snapshot, rounds: int | None) -> dict[str, Any]:
     if end is not None and end.reason == EndReason.COMPLETED and not changes:
         raise CommandError(f"job {name} has succeeded; to train further, pass --rounds with more than {snapshot.rounds}", USAGE)
     if end is not None and end.reason != EndReason.COMPLETED:
-        changes["resumeCount"] = max(snapshot.resume_count, snapshot.status.observed_resume_count or 0) + 1
+        changes["resumeCount"] = next_resume_count(snapshot)
     if snapshot.suspend:
         changes["suspend"] = False
     if not changes:
@@ -55,13 +55,28 @@ def resume(http: Http, kubectl: Kubectl, name: str, rounds: int | None) -> None:
     before = source.read()
     patch = json.dumps({"metadata": {"uid": before.uid}, "spec": spec_changes(before, rounds)})
     patched = json.loads(kubectl.run("patch", f"federatedjobs.fedcore.dev/{name}", "--type=merge", f"--patch={patch}", "--output=json"))
-    deadline = time.monotonic() + _ANSWER_SECONDS
-    while (after := source.read()).status.observed_generation < patched["metadata"]["generation"]:
+    wait_until_continued(source, patched["metadata"]["generation"])
+
+
+def next_resume_count(snapshot: Snapshot) -> int:
+    """Return the ``resumeCount`` that makes a job continue."""
+    return max(snapshot.resume_count, snapshot.status.observed_resume_count or 0) + 1
+
+
+def wait_until_continued(source: JobSource, generation: int) -> None:
+    """Wait until the operator has accepted a generation of the job. Until then, the status still shows the earlier end.
+
+    Raises
+    ------
+    CommandError
+        The operator refuses the change, or does not answer.
+    """
+    name, deadline = source.name, time.monotonic() + _ANSWER_SECONDS
+    while (accepted := (snapshot := source.read()).condition("Accepted")) is None or accepted.observed_generation < generation:
         if time.monotonic() > deadline:
-            print("note: the operator has not processed the change yet", file=sys.stderr)
-            return
+            why = f"`kubectl fedjob why {name} -n {source.namespace}` has more"
+            raise CommandError(f"job {name} was changed, but the operator has not processed that yet; {why}", UNREACHABLE)
         time.sleep(_POLL_SECONDS)
-    accepted = after.condition("Accepted")
-    if accepted is not None and accepted.status != "True":
+    if accepted.status != "True":
         raise CommandError(f"job {name} does not continue ({accepted.reason}): {accepted.message}", USAGE)
-    print(f"job {name} continues up to round {after.rounds}", file=sys.stderr)
+    print(f"job {name} continues up to round {snapshot.rounds}", file=sys.stderr)

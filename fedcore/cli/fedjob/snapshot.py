@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from fedcore._util.text import one_line
+from fedcore.cli.fedjob.origin import Origin, read_origin
 from fedcore.cli.fedjob.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.summary import End
@@ -65,6 +66,8 @@ class Snapshot:
     """Name of the claim with the run directory. Empty if there is none."""
     url: str
     """Location of the run in object storage. Empty if there is none."""
+    origin: Origin | None
+    """How its project was submitted. None if it has no project."""
     coordinator_pod: Mapping[str, Any]
     """``spec.coordinator.template.spec``."""
     status: Status
@@ -157,6 +160,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         active_deadline=spec.get("activeDeadlineSeconds"),
         claim=status.checkpoint_claim or "",
         url=status.checkpoint_url or str(checkpoint.get("url") or ""),
+        origin=read_origin(job),
         coordinator_pod=(coordinator.get("template") or {}).get("spec") or {},
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),

@@ -1,6 +1,7 @@
 """``kubectl fedjob submit``: run a project's folder on a cluster without building an image.
 
-The folder's archive is stored in immutable ConfigMaps, and the job names them and the archive's digest in ``spec.project``.
+The folder's archive is stored in immutable ConfigMaps, and the job names them and the archive's digest in ``spec.project``. With
+``--continue``, a job that has ended gets the new spec and further ConfigMaps.
 """
 
 from __future__ import annotations
@@ -18,8 +19,12 @@ import yaml
 from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
+from fedcore.cli.fedjob.origin import ORIGIN_ANNOTATION, Origin
+from fedcore.cli.fedjob.resume import next_resume_count, wait_until_continued
+from fedcore.cli.fedjob.snapshot import take_snapshot
 from fedcore.cli.fedjob.watcher import JobSource
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+from fedcore.protocol.reasons import EndReason
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
@@ -32,6 +37,7 @@ if TYPE_CHECKING:
 
     from fedcore.cli.fedjob.api_client import Http
     from fedcore.cli.fedjob.kubectl import Kubectl
+    from fedcore.cli.fedjob.snapshot import Snapshot
     from fedcore.shipping.archive import ProjectArchive
     from fedcore.spec import Spec
 
@@ -52,6 +58,8 @@ class SubmitOptions:
     name: str | None = None
     namespace: str | None = None
     image: str | None = None
+    assignments: tuple[tuple[str, str], ...] = ()
+    """Path and value of each ``--set``. The other options take precedence."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +68,7 @@ class Submission:
 
     job: dict[str, Any]
     config_maps: tuple[dict[str, Any], ...]
+    origin: Origin
 
     @property
     def name(self) -> str:
@@ -76,8 +85,13 @@ class Submission:
         """Whether the model outlives the coordinator's pod."""
         return not self.job["spec"].get("coordinator", {}).get("checkpoint", {}).get("ephemeral")
 
+    @property
+    def annotations(self) -> dict[str, str]:
+        """Annotations of the job file, and the origin."""
+        return {**(self.job["metadata"].get("annotations") or {}), ORIGIN_ANNOTATION: self.origin.model_dump_json(exclude_defaults=True)}
+
     def to_yaml(self) -> str:
-        """Return the objects for ``kubectl apply``."""
+        """Return the objects for ``kubectl apply``. They lack the origin, which depends on the machine."""
         return "---\n".join(map(dump_yaml, (*self.config_maps, self.job)))
 
 
@@ -97,10 +111,12 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
         raise CommandError(f"a Flower app needs a job file for a cluster; {advice}", USAGE)
     if not file.is_file():
         raise CommandError(f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, or a job file", USAGE)
+    if any(field.split(".")[:2] == ["spec", "project"] for field, _ in options.assignments):
+        raise CommandError("--set cannot change spec.project, which comes from the folder and its requirements", USAGE)
     folder = file.parent.resolve()
     given = {"metadata.name": options.name, "metadata.namespace": options.namespace, "spec.workers.image": options.image}
     try:
-        draft = read_job(file, [(field, value) for field, value in given.items() if value is not None])
+        draft = read_job(file, [*options.assignments, *((field, value) for field, value in given.items() if value is not None)])
         spec = check_draft(draft).spec
         archive = pack(folder, _files(folder, file.name))
         _check_shipped(spec, folder, archive)
@@ -123,7 +139,8 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
         _say("note: sites do not get the project; each installs and approves its own copy")
     if sum(isinstance(node, yaml.MappingNode) for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)) > 1:
         _say(f"note: only the FederatedJob of {file} is submitted; apply its other objects with kubectl")
-    return Submission(job, config_maps)
+    origin = Origin(path=str(folder if path.is_dir() else folder / file.name), image=options.image, assignments=options.assignments)
+    return Submission(job, config_maps, origin)
 
 
 def _files(folder: Path, job_file: str) -> list[Path]:
@@ -173,19 +190,21 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
     Raises
     ------
     CommandError
-        The job exists and ``replace`` is false, access is denied, or the API server or the operator refuses the job.
+        The job exists and cannot be replaced, access is denied, or the API server or the operator refuses the job.
     """
     name, source = submission.name, JobSource(http, kubectl.namespace, submission.name)
-    exists = source.exists()
-    if exists and not replace:
-        advice = "choose another name with --name, or delete it with --replace"
+    earlier = source.find()
+    if earlier is not None and not replace:
+        advice = "continue it with these files (--continue), delete it and start over (--replace), or choose another name (--name)"
         raise CommandError(f"job {name} already exists in namespace {kubectl.namespace}; {advice}", USAGE)
-    for manifest in (submission.job, submission.config_maps[0]):  # before anything is deleted
+    job = {**submission.job, "metadata": {**submission.job["metadata"], "annotations": submission.annotations}}
+    for manifest in (job, submission.config_maps[0]):  # before anything is deleted
         _create(kubectl, manifest, "--dry-run=server")
-    if exists:
+    if earlier is not None:
+        check_replaceable(take_snapshot(earlier), job["spec"])
         _say(f"deleting the earlier job {name}")
         _delete(kubectl, name)
-    created = _create(kubectl, submission.job)
+    created = _create(kubectl, job)
     if created is None:
         raise CommandError(f"job {name} has just been created by someone else; choose another name with --name", USAGE)
     try:
@@ -197,6 +216,74 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         _delete(kubectl, name)
         raise CommandError(f"the operator does not accept job {name}, so it was deleted again: {refusal}", USAGE)
     _say(f"created job {name} in namespace {kubectl.namespace}")
+
+
+def check_replaceable(earlier: Snapshot, spec: dict[str, Any]) -> None:
+    """Raise `CommandError` if a new job would find the run of the job that it replaces, and so could not start over."""
+    url = spec.get("coordinator", {}).get("checkpoint", {}).get("url") or ""
+    has_run = earlier.status.progress is not None or earlier.status.result is not None
+    if url and has_run and url.rstrip("/") == earlier.url.rstrip("/"):
+        advice = "choose another prefix with --set spec.coordinator.checkpoint.url=URL, or continue the run with --continue"
+        raise CommandError(f"--replace cannot start over, because {url} has the run of job {earlier.name}; {advice}", USAGE)
+
+
+def continue_job(http: Http, kubectl: Kubectl, submission: Submission) -> None:
+    """Give a job that has ended the submission's files and spec, and wait until the operator continues it from its latest checkpoint.
+
+    Raises
+    ------
+    CommandError
+        The job does not exist or cannot continue, access is denied, or the API server or the operator refuses the change.
+    """
+    name, source = submission.name, JobSource(http, kubectl.namespace, submission.name)
+    job = source.find()
+    if job is None:
+        raise CommandError(f"there is no job {name} in namespace {kubectl.namespace} to continue; name it with --name and -n", USAGE)
+    metadata, labels = job["metadata"], submission.job["metadata"].get("labels") or {}
+    patch = [
+        *({"op": "test", "path": f"/metadata/{field}", "value": metadata[field]} for field in ("uid", "generation")),
+        {"op": "add", "path": "/metadata/labels", "value": metadata.get("labels", {}) | labels},
+        {"op": "add", "path": "/metadata/annotations", "value": metadata.get("annotations", {}) | submission.annotations},
+        {"op": "replace", "path": "/spec", "value": continued_spec(take_snapshot(job), submission.job["spec"])},
+    ]
+    _patch(kubectl, name, patch, "--dry-run=server")
+    for config_map in submission.config_maps:  # one that exists is from an earlier submission of the same files
+        _create(kubectl, _owned(config_map, job))
+    wait_until_continued(source, _patch(kubectl, name, patch)["metadata"]["generation"])
+
+
+def continued_spec(job: Snapshot, spec: dict[str, Any]) -> dict[str, Any]:
+    """Return a submitted spec with the changes that make a job continue.
+
+    Raises
+    ------
+    CommandError
+        The job has not ended, has no checkpoints, or has no rounds left.
+    """
+    if job.end is None:
+        raise CommandError(f"job {job.name} has not ended, so its files cannot change; wait for its end, or use --replace", USAGE)
+    if not (job.claim or job.url):
+        raise CommandError(f"job {job.name} has no checkpoints to continue from, because it is ephemeral; use --replace", USAGE)
+    rounds = max(spec["rounds"], job.rounds)
+    planned = job.rounds if job.status.progress is None else job.status.progress.total_rounds
+    if job.end.reason == EndReason.COMPLETED and rounds <= planned:
+        advice = f"to train further, add --set spec.rounds=N with more than {planned}; to start over, use --replace"
+        raise CommandError(f"job {job.name} has succeeded; {advice}", USAGE)
+    if rounds > spec["rounds"]:
+        _say(f"note: job {job.name} keeps its {rounds} rounds, because they cannot be reduced")
+    return {**spec, "rounds": rounds, "resumeCount": next_resume_count(job)}
+
+
+def _patch(kubectl: Kubectl, name: str, patch: list[dict[str, Any]], *options: str) -> dict[str, Any]:
+    """Change a job with a JSON patch, and return it."""
+    arguments = (f"federatedjobs.fedcore.dev/{name}", "--type=json", "--patch-file=/dev/stdin", "--output=json", *options)
+    try:
+        return dict(json.loads(kubectl.run("patch", *arguments, stdin=json.dumps(patch))))
+    except CommandError as error:
+        if "immutable" not in str(error):
+            raise CommandError(f"cannot change job {name}: {error}", USAGE if " is invalid" in str(error) else error.exit_code) from None
+        advice = "Undo that change and repeat any --set of the first submission, or start over with --replace"
+        raise CommandError(f"job {name} cannot continue with this job file. {error}\n{advice}", USAGE) from None
 
 
 def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[str, Any] | None:
@@ -214,14 +301,18 @@ def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[s
 
 def _create_owned(kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: dict[str, Any]) -> None:
     """Create ConfigMaps that are deleted with the job."""
-    owner = {"apiVersion": job["apiVersion"], "kind": job["kind"], "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]}
     deadline = time.monotonic() + _COLLECT_SECONDS
     for config_map in config_maps:
-        while _create(kubectl, {**config_map, "metadata": {**config_map["metadata"], "ownerReferences": [owner]}}) is None:
+        while _create(kubectl, _owned(config_map, job)) is None:
             if time.monotonic() > deadline:
                 name = config_map["metadata"]["name"]
                 raise CommandError(f"ConfigMap {name} is left from an earlier job; delete it, or choose another name with --name", USAGE)
             time.sleep(_POLL_SECONDS)
+
+
+def _owned(config_map: dict[str, Any], job: dict[str, Any]) -> dict[str, Any]:
+    owner = {"apiVersion": job["apiVersion"], "kind": job["kind"], "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]}
+    return {**config_map, "metadata": {**config_map["metadata"], "ownerReferences": [owner]}}
 
 
 def _delete(kubectl: Kubectl, name: str) -> None:

@@ -66,16 +66,13 @@ class JobSource:
         events = self._optional("events", {})  # without the query, to include events about pods
         return take_snapshot(job, pods, events)
 
-    def exists(self) -> bool:
-        """Return whether the job exists. Raises as `read` for the other errors."""
-        return self._find() is not None
-
     def _job(self) -> dict[str, Any]:
-        if (job := self._find()) is None:
+        if (job := self.find()) is None:
             raise CommandError(self._no_such_job(), USAGE)
         return job
 
-    def _find(self) -> dict[str, Any] | None:
+    def find(self) -> dict[str, Any] | None:
+        """Return the FederatedJob, or None if it does not exist. Raises as `read` for the other errors."""
         try:
             return self.http.get(f"{jobs_path(self.namespace)}/{self.name}")
         except ApiError as error:

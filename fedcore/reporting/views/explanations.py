@@ -29,7 +29,7 @@ ENDS = {
     "Completed": Explanation("all rounds are complete"),
     "StrategyFailed": Explanation(
         "the job's strategy raised an error, returned something that cannot be used, took too long, or needs a worker that has declined",
-        "fix what the message names; " + _AGAIN + ". With the same run directory, it continues after its last round",
+        "fix what the message names; " + _AGAIN,
     ),
     "TargetReached": Explanation("the main metric has reached evaluation.target, so training stopped early"),
     "NoImprovement": Explanation("the main metric has not improved for evaluation.patience evaluations, so training stopped early"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from shutil import get_terminal_size
 from textwrap import fill
@@ -24,11 +25,12 @@ def in_notebook() -> bool:
 
 
 def wrapped(text: str) -> str:
-    """Wrap paragraphs to the width of the terminal, if there is one."""
+    """Wrap paragraphs to the width of the terminal, if there is one. A command in backticks stays on one line, to be copied."""
     if not sys.stdout.isatty():
         return text
     width = max(40, min(get_terminal_size().columns, 120))
-    return "\n\n".join(fill(paragraph, width, break_long_words=False, break_on_hyphens=False) for paragraph in text.split("\n\n"))
+    paragraphs = re.sub(r"`[^`\n]*`", lambda command: command[0].replace(" ", "\0"), text).split("\n\n")
+    return "\n\n".join(fill(one, width, break_long_words=False, break_on_hyphens=False) for one in paragraphs).replace("\0", " ")
 
 
 def align(rows: Sequence[Sequence[object]]) -> str:

@@ -1,17 +1,30 @@
-"""``kubectl fedjob submit --dry-run``: the objects for a folder. tests/e2e/test_submit.py creates them."""
+"""``kubectl fedjob submit`` without a cluster: the objects for a folder. tests/e2e/test_submit.py creates them."""
 
 import base64
 import json
 import random
+import re
+import shlex
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
 from fedcore.cli.fedjob import main
+from fedcore.cli.fedjob.errors import CommandError
+from fedcore.cli.fedjob.explain import explain
+from fedcore.cli.fedjob.origin import ORIGIN_ANNOTATION
+from fedcore.cli.fedjob.submit import SubmitOptions, check_replaceable, continued_spec, prepare
 from fedcore.cli.init import init, templates
 from fedcore.shipping.archive import unpack
 from fedcore.spec.loading import parse_job, resolved
+from support.fedjob_objects import NOW, VALID, snapshot
+from support.fedjob_objects import job as stored
+
+FAILED = ("Failed", "True", "StrategyFailed", "")
+COMPLETE = ("Complete", "True", "Completed", "")
+BUCKET = {"coordinator": {"checkpoint": {"url": "s3://bucket/run"}}}
+PROGRESS = {"round": 20, "totalRounds": 20}
 
 
 @pytest.fixture
@@ -71,6 +84,77 @@ def test_options_change_the_job(project):
     assert job["metadata"] == {"name": "other", "namespace": "team"}
     assert (config_map["metadata"]["name"][:14], config_map["metadata"]["namespace"]) == ("other-project-", "team")
     assert job["spec"]["workers"]["image"] == "mine:1"
+
+
+def test_set_changes_any_field_but_not_the_files(project):
+    fields = ("spec.rounds=7", "spec.task.parameters.learningRate=0.10", "spec.quorum={percent: 100}", "metadata.name=loses")
+    config_maps, job = objects(project, *(f"--set={field}" for field in fields), "--name=mine")
+    spec = job["spec"]
+    assert (spec["rounds"], spec["task"]["parameters"]["learningRate"], spec["quorum"]) == (7, "0.10", {"percent": 100})
+    assert config_maps == objects(project)[0]
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        ("--set=spec.rounds=0", "--set spec.rounds: 0 is out of range"),
+        ("--set=spec.rounds", "invalid assignment"),
+        ("--set=spec.project.requirements=[a]", "cannot change spec.project"),
+        ("--continue", "cannot be combined"),
+    ],
+)
+def test_an_option_that_cannot_take_effect_is_refused(project, option, said):
+    assert said in dry_run(project, option, code=2).stderr
+
+
+@pytest.mark.parametrize(("claim", "flag"), [("c", "--continue"), ("", "--replace")])
+def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(project, monkeypatch, claim, flag):
+    monkeypatch.chdir(project)
+    options = SubmitOptions("mnist", "ns", "mine:1", (("spec.task.parameters.note", "it's {a} b"),))
+    first = prepare(project.relative_to(project), options)
+    job = stored(VALID, FAILED, spec=first.job["spec"], metadata={"annotations": first.annotations}, checkpointClaim=claim)
+    words = shlex.split(re.findall("`kubectl fedjob submit (.*?)`", explain(snapshot(job), NOW))[0])
+    words.remove(flag)
+    monkeypatch.chdir(project.parent)
+    assert objects(*words)[1] == first.job
+
+
+@pytest.mark.parametrize("annotations", [{}, {ORIGIN_ANNOTATION: "{"}, {ORIGIN_ANNOTATION: '{"path": "--replace"}'}])
+def test_why_names_the_option_although_the_folder_is_unknown(annotations):
+    job = stored(VALID, FAILED, spec={"project": {}}, metadata={"annotations": annotations}, checkpointClaim="c")
+    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in explain(snapshot(job), NOW)
+
+
+@pytest.mark.parametrize(
+    ("job", "rounds", "expected"),
+    [
+        pytest.param(stored(FAILED, checkpointClaim="c"), 20, (20, 1), id="failed"),
+        pytest.param(stored(FAILED, spec=BUCKET, observedResumeCount=4), 5, (20, 5), id="its rounds were raised"),
+        pytest.param(stored(COMPLETE, spec=BUCKET), 21, (21, 1), id="succeeded"),
+        pytest.param(stored(COMPLETE, spec={**BUCKET, "rounds": 30}, progress=PROGRESS), 30, (30, 1), id="the last try was refused"),
+    ],
+)
+def test_continue_keeps_the_submitted_spec_and_asks_for_more(job, rounds, expected):
+    spec = continued_spec(snapshot(job), {"rounds": rounds, "seed": 1})
+    assert spec == {"rounds": expected[0], "resumeCount": expected[1], "seed": 1}
+
+
+@pytest.mark.parametrize(
+    ("job", "said"),
+    [(stored(VALID, spec=BUCKET), "has not ended"), (stored(FAILED), "ephemeral"), (stored(COMPLETE, spec=BUCKET), "more than 20")],
+)
+def test_continue_is_refused_if_the_new_files_would_not_run(job, said):
+    with pytest.raises(CommandError, match=said):
+        continued_spec(snapshot(job), {"rounds": 20})
+
+
+def test_replace_is_refused_if_the_new_job_would_find_the_old_run():
+    trained = snapshot(stored(COMPLETE, spec=BUCKET, progress=PROGRESS))
+    with pytest.raises(CommandError, match=r"another prefix .* --continue"):
+        check_replaceable(trained, BUCKET)
+    check_replaceable(trained, {"coordinator": {"checkpoint": {"url": "s3://bucket/other"}}})
+    check_replaceable(snapshot(stored(COMPLETE, progress=PROGRESS)), {})
+    check_replaceable(snapshot(stored(FAILED, spec=BUCKET)), BUCKET)
 
 
 def test_files_can_be_ignored_but_not_the_task(project):
