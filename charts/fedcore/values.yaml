@@ -66,6 +66,7 @@ jobs:
     allow: auto                    # auto: if templates is any; always; never
     index:
       url: ""                      # package index for requirements that the image lacks. Empty: such projects are refused
+      secret: ""                   # Secret with its username and password, in the jobs' namespaces. Whoever submits a job there can read it
       egress: []                   # egress rules that lead to it, for the pods of projects with requirements
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level
   logFormat: text                  # of coordinators, strategies and workers: text or json

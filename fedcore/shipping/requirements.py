@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import site
 import subprocess
@@ -12,6 +13,7 @@ import venv
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from packaging.requirements import InvalidRequirement, Requirement
@@ -21,6 +23,8 @@ from fedcore.spec.models import REQUIREMENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+
+    from fedcore.shipping.index import PackageIndex
 
 _DISTRIBUTION = "fedcore-fl"
 _COMMENT = re.compile(r"(^|\s)#.*")
@@ -115,7 +119,7 @@ def _is_satisfied(requirement: Requirement, extra: str, seen: set[tuple[str, str
     )
 
 
-def install(requirements: Sequence[str], index: str, environment: Path) -> Path:
+def install(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
     """Create a virtual environment on top of the installed packages, install what it lacks from an index, and return its Python.
 
     Only wheels are installed, because images have no compiler. pip's output goes to stderr.
@@ -133,16 +137,46 @@ def install(requirements: Sequence[str], index: str, environment: Path) -> Path:
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
     (packages / "image.pth").write_text("".join(f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()), "utf-8")
     python = environment / "bin/python"
-    options = ["--isolated", "--no-input", "--no-cache-dir", "--disable-pip-version-check", "--only-binary=:all:", f"--index-url={index}"]
-    if index.startswith("http://"):
-        options.append(f"--trusted-host={index.split('/')[2]}")
+    options = [
+        "--isolated",
+        "--no-input",
+        "--no-cache-dir",
+        "--disable-pip-version-check",
+        "--only-binary=:all:",
+        f"--index-url={index.url}",
+    ]
+    if index.url.startswith("http://"):
+        options.append(f"--trusted-host={index.url.split('/')[2]}")
     # With FedCore among the requirements, pip neither replaces it nor installs versions that it cannot work with.
     own = f"{_DISTRIBUTION}=={metadata.version(_DISTRIBUTION)}"
-    command = [str(python), "-I", "-m", "pip", "install", *options, "--", own, *requirements]
-    done = subprocess.run(command, cwd=environment, stdout=sys.stderr, stderr=subprocess.PIPE, text=True, errors="replace", check=False)
-    print(done.stderr, end="", file=sys.stderr)
-    if done.returncode != 0:
-        errors = re.findall(r"^ERROR: (.*)", done.stderr, re.MULTILINE) or [f"exit code {done.returncode}"]
-        reason = "the package index does not answer" if "Retrying (" in done.stderr else errors[0]
-        raise InstallError(f"pip cannot install the requirements: {reason}")
+    with TemporaryDirectory(dir=environment) as private:
+        netrc, log = Path(private, "netrc"), Path(private, "log")
+        netrc.write_text(index.netrc, "utf-8")
+        log.touch()
+        done = subprocess.run(
+            [str(python), "-I", "-m", "pip", "install", *options, f"--log={log}", "--", own, *requirements],
+            cwd=environment,
+            env={**os.environ, "NETRC": str(netrc)},
+            stdout=sys.stderr,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            check=False,
+        )
+        print(done.stderr, end="", file=sys.stderr)
+        if done.returncode != 0:
+            raise InstallError(f"pip cannot install the requirements: {_explain(done, log.read_text('utf-8', 'replace'), index)}")
     return python
+
+
+def _explain(done: subprocess.CompletedProcess[str], log: str, index: PackageIndex) -> str:
+    """Return why pip has failed. If the index denies access, pip says that a package was not found, and only its log has the cause."""
+    if denied := re.search(r"\b(40[13]) Client Error", log):
+        source = "the Secret that the chart's jobs.projects.index.secret names"
+        if index.netrc:
+            return f"the package index refuses the credentials (HTTP {denied[1]}); they may have expired, so renew {source}"
+        return f"the package index needs credentials (HTTP {denied[1]}); this namespace must have {source}"
+    if "Retrying (" in done.stderr:
+        return "the package index does not answer"
+    error = re.search(r"^ERROR: (.*)", done.stderr, re.MULTILINE)
+    return f"exit code {done.returncode}" if error is None else error[1]

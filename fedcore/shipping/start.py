@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NoReturn
 from fedcore._util.text import first_names
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import InstallError, ProjectError
+from fedcore.shipping.index import PackageIndex, take_index
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,16 +41,17 @@ def start(command: Sequence[str], parts: Path, sha256: str, into: Path, *, requi
     requirements : sequence of str
         Packages that the project needs.
     index : str
-        URL of the package index. If it is empty, the image must satisfy the requirements.
+        URL of the package index. If it is empty, the image must satisfy the requirements. Its credentials come from the environment.
     """
     signal.signal(signal.SIGTERM, lambda *_: os._exit(_TERMINATED))  # the first process of a container has no default action
+    source = take_index(index)
     project, environment, python = into / "project", into / "venv", Path(sys.executable)
     for folder in (project, environment):  # a restarted container finds what its predecessor has changed
         shutil.rmtree(folder, ignore_errors=True)
     try:
         unpack(b"".join(part.read_bytes() for part in sorted(parts.glob("part-*"))), sha256, project)
         if requirements:
-            python = _satisfy(requirements, index, environment) or python
+            python = _satisfy(requirements, source, environment) or python
     except InstallError as error:
         _fail("InstallFailed", str(error), _FAILED)
     except ProjectError as error:
@@ -60,14 +62,14 @@ def start(command: Sequence[str], parts: Path, sha256: str, into: Path, *, requi
     os.execv(python, [str(python), "-P", "-m", "fedcore.cli.main", *command])  # noqa: S606 - our own interpreter
 
 
-def _satisfy(requirements: Sequence[str], index: str, environment: Path) -> Path | None:
+def _satisfy(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path | None:
     """Install the requirements unless the image satisfies them. Return the Python that has them, or None if this one does."""
     from fedcore.shipping.requirements import install, missing_requirements
 
     missing = missing_requirements(requirements)
     if not missing:
         return None
-    if not index:
+    if not index.url:
         raise ProjectError(f"the cluster allows no package index (jobs.projects.index.url); build an image with {first_names(missing, 3)}")
     python = install(requirements, index, environment)
     os.environ["PATH"] = f"{python.parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"

@@ -110,12 +110,14 @@ def test_what_jobs_may_do_reaches_the_operator(render):
 
 
 def test_the_rules_for_shipped_projects_reach_the_operator(render):
-    projects = {"allow": "never", "index": {"url": "https://index.example.com/simple", "egress": [{"ports": [{"port": 443}]}]}}
+    index = {"url": "https://index.example.com/simple", "secret": "index", "egress": [{"ports": [{"port": 443}]}]}
+    projects = {"allow": "never", "index": index}
     (container,) = render(f"--set-json=jobs.projects={json.dumps(projects)}").one("Deployment", "r")["spec"]["template"]["spec"][
         "containers"
     ]
     settings = OperatorSettings.read({name: value if isinstance(value, str) else "x" for name, value in environment(container).items()})
-    assert (settings.projects, settings.project_index, settings.project_index_egress) == ("never", *projects["index"].values())
+    assert settings.projects == "never"
+    assert [settings.project_index, settings.project_index_secret, settings.project_index_egress] == list(index.values())
 
 
 def test_ports_and_probes_are_those_of_the_code(render):
@@ -269,6 +271,7 @@ def test_versions_are_one(render):
         pytest.param("--set=monitoring.monitors=true", "monitors", id="neither auto nor always nor never"),
         pytest.param("--set=jobs.templates=some", "templates", id="neither any nor placement nor none"),
         pytest.param("--set=jobs.projects.index.url=https://example.com/simple", "needs jobs.projects.index.egress", id="no way to it"),
+        pytest.param("--set=jobs.projects.index.secret=index", "needs jobs.projects.index.url", id="a password for no index"),
         pytest.param("--set=jobs.projects.index.url=https://me:word@example.com", "index.url.*not match", id="a password for all pods"),
         pytest.param('--set-json=jobs.allowed.images=["a,b"]', "images", id="two names in one"),
         pytest.param("--set=profiles.gpu.scratchSize=1Gi", "profiles.gpu.namespaces: list", id="a profile for nobody"),

@@ -70,6 +70,7 @@ class Installed:
 INDEX_NAMESPACE, INDEX_PORT = "fedcore-test-index", 8000
 INDEX = {
     "url": f"http://index.{INDEX_NAMESPACE}.svc:{INDEX_PORT}/simple",
+    "secret": "package-index",
     "egress": [{"to": [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": INDEX_NAMESPACE}}}]}],
 }
 """The package index that the operator allows; test_submit.py runs it."""

@@ -9,6 +9,7 @@ import shlex
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,9 +17,10 @@ import yaml
 from safetensors.numpy import load_file, save_file
 
 from fedcore.cli.init import init
+from support import private_index
 from support.wheels import wheel
 from tests.cluster.commands import wait_until
-from tests.e2e.conftest import INDEX_NAMESPACE, INDEX_PORT
+from tests.e2e.conftest import INDEX, INDEX_NAMESPACE, INDEX_PORT
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job
@@ -26,13 +28,14 @@ from tests.e2e.pods import Pod, wait_ready
 
 pytestmark = pytest.mark.e2e
 
-SERVE = "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours && exec python -m http.server -d /tmp {port}"
+SERVE = "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours && exec python /etc/fedcore/job/serve.py /tmp {port}"
 MINE = """
 import pathlib
 import ours
 from fedcore.models.regression import strategy, task
 
 assert len(pathlib.Path("noise.bin").read_bytes()) == 1_000_000
+assert b"PASSWORD" not in pathlib.Path("/proc/self/environ").read_bytes()
 pathlib.Path("written").touch()
 """
 SCRIPT = """
@@ -172,10 +175,13 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
 
 
 @pytest.fixture
-def index(cluster, numpy_worker_image):
-    """The index that the operator allows, with the package ``ours``."""
+def index(cluster, namespace, numpy_worker_image):
+    """The index that the operator allows, with the package ``ours``, and its credentials in the test's namespace."""
+    secret = {"metadata": {"name": INDEX["secret"]}, "type": "kubernetes.io/basic-auth", "stringData": private_index.CREDENTIALS}
+    cluster.apply({"apiVersion": "v1", "kind": "Secret", **secret}, namespace=namespace)
     name, content = wheel("ours", requires=["numpy"])
     wheels = {"metadata": {"name": "wheels"}, "binaryData": {name: base64.b64encode(content).decode()}}
+    wheels["data"] = {"serve.py": Path(private_index.__file__).read_text("utf-8")}
     service = {"metadata": {"name": "index"}, "spec": {"selector": {"app": "index"}, "ports": [{"port": INDEX_PORT}]}}
     pod = Pod("index", numpy_worker_image, ["sh", "-c", SERVE.format(port=INDEX_PORT)], labels={"app": "index"}, config_map="wheels")
     cluster.kubectl("create", "namespace", INDEX_NAMESPACE)
@@ -206,3 +212,6 @@ def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be
     job = Job(cluster, namespace, "large")
     assert job.wait_end() == "Completed", fedjob("logs", "large")
     assert len(shipped(job)) == 6
+    visible = fedjob("logs", "large") + job.kubectl("get", "fj,pods,events", "--output=json")
+    assert "Successfully installed ours" in visible
+    assert private_index.CANARY not in visible

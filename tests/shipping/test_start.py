@@ -16,13 +16,15 @@ from fedcore.cli.fedjob.submit import SubmitOptions, prepare
 from fedcore.cli.init import init
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from support.operator_objects import SETTINGS, make_job
+from support.private_index import CANARY, CREDENTIALS, PrivateHandler
 from support.wheels import wheel
 
 pytestmark = pytest.mark.slow
 
 LOOK = """
 import json, os, numpy
-open("written", "x").close()
+with open("written", "x") as file:
+    print(os.environ, file=file)
 try:
     import ours
 except ImportError:
@@ -38,11 +40,11 @@ def start(tmp_path):
     init("mine", tmp_path, "median")
     (tmp_path / "mine/task.py").write_text(LOOK)
 
-    def start(requirements, index="", change=bytes):
+    def start(requirements, index="", change=bytes, secret=None):
         (tmp_path / "mine/requirements.txt").write_text(requirements)
         submission = prepare(tmp_path / "mine", SubmitOptions())
         job = make_job(submission.job["spec"])
-        settings = SETTINGS.model_copy(update={"project_index": index})
+        settings = SETTINGS.model_copy(update={"project_index": index, "project_index_secret": "package-index"})
         pod = coordinator_pod(job, settings, resolve_images(job, settings), 1, "{}")["spec"]
         (container,) = pod["initContainers"]
         volumes = {one["name"]: one for one in pod["volumes"]}
@@ -57,6 +59,8 @@ def start(tmp_path):
                 (folder / item["path"]).write_bytes(change(base64.b64decode(data[source["configMap"]["name"]][item["key"]])))
         end = tmp_path / "termination"
         environment = {**os.environ, "FEDCORE_TERMINATION_FILE": str(end), "PYTHONUNBUFFERED": "1", "no_proxy": "*"}
+        keys = {one["name"]: one["valueFrom"]["secretKeyRef"]["key"] for one in container["env"] if "valueFrom" in one}
+        environment |= {name: secret[key] for name, key in keys.items() if secret}
         done = subprocess.run(
             [sys.executable, "-m", "fedcore.cli.main", *words], env=environment, capture_output=True, text=True, check=False
         )
@@ -67,13 +71,14 @@ def start(tmp_path):
 
 
 @pytest.fixture
-def index(tmp_path):
+def index(tmp_path, request):
     """URL of an index with two versions of ``ours``; the second needs a numpy that FedCore cannot work with."""
     for name, content in (wheel("ours", "1.0", ["numpy"]), wheel("ours", "2.0", ["numpy<1"]), wheel("numpy", "0.9")):
         folder = tmp_path / "simple" / name.partition("-")[0]
         folder.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+    handler = getattr(request, "param", SimpleHTTPRequestHandler)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(handler, directory=tmp_path)) as server:
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}/simple"
         server.shutdown()
@@ -102,6 +107,27 @@ def test_without_an_index_a_missing_package_is_refused_with_advice(start):
 def test_missing_packages_come_from_the_index_and_keep_fedcore_working(start, index):
     code, seen, _ = start("ours", index)
     assert (code, seen["ours"], seen["numpy"]) == (0, "1.0", sys.modules["numpy"].__file__)
+
+
+@pytest.mark.parametrize("index", [PrivateHandler], indirect=True)
+@pytest.mark.parametrize(
+    ("secret", "problem"),
+    [
+        pytest.param({**CREDENTIALS, "password": f"{CREDENTIALS['password']}\n"}, "", id="valid, from a file"),
+        pytest.param({**CREDENTIALS, "password": CANARY}, "refuses the credentials (HTTP 401)", id="expired"),
+        pytest.param(None, "needs credentials (HTTP 401)", id="missing"),
+    ],
+)
+def test_the_password_of_the_index_is_in_no_log_file_or_variable_of_the_project(start, index, tmp_path, capsys, secret, problem):
+    code, seen, end = start("ours", index, secret=secret)
+    if problem:
+        assert (code, end["reason"]) == (1, "InstallFailed")
+        assert problem in end["message"]
+    else:
+        assert (code, seen["ours"]) == (0, "1.0")
+    assert CANARY not in "".join(capsys.readouterr())
+    files = [path for path in tmp_path.rglob("*") if path.is_file() and not path.is_symlink()]
+    assert [path for path in files if CANARY.encode() in path.read_bytes()] == []
 
 
 @pytest.mark.long

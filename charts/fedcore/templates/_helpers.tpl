@@ -128,8 +128,12 @@ env:
   {{- if and .index.url (not .index.egress) $.Values.jobs.networkPolicy.enabled }}
   {{- fail "jobs.projects.index.url needs jobs.projects.index.egress, because network policies keep pods from reaching the index" }}
   {{- end }}
+  {{- if and .index.secret (not .index.url) }}
+  {{- fail "jobs.projects.index.secret needs jobs.projects.index.url" }}
+  {{- end }}
   - {name: FEDCORE_PROJECTS, value: {{ .allow }}}
   - {name: FEDCORE_PROJECT_INDEX, value: {{ .index.url | quote }}}
+  - {name: FEDCORE_PROJECT_INDEX_SECRET, value: {{ .index.secret | quote }}}
   - {name: FEDCORE_PROJECT_INDEX_EGRESS, value: {{ .index.egress | default list | toJson | quote }}}
   {{- end }}
   - {name: FEDCORE_JOB_LOG_FORMAT, value: {{ .Values.jobs.logFormat }}}

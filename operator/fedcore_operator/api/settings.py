@@ -94,6 +94,8 @@ class OperatorSettings(_Settings):
     """Whether jobs may ship code in ``spec.project``. ``auto``: only if ``templates`` is ``any``, which lets them run any code anyway."""
     project_index: str = ""
     """URL of the package index for the requirements of projects. Empty: the image must satisfy them."""
+    project_index_secret: str = ""
+    """Name of the Secret with ``username`` and ``password`` for this index, in the jobs' namespaces. Empty: it needs none."""
     project_index_egress: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of egress rules that lead to this index."""
     job_log_format: Literal["text", "json"] = "text"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import posixpath
 from typing import TYPE_CHECKING
 
+from fedcore.shipping.index import CREDENTIAL_VARIABLES
 from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:
@@ -31,12 +32,15 @@ def add_project(job: Job, settings: OperatorSettings, pod: Manifest, name: str, 
     options = [f"--parts={_PARTS_DIR}", f"--sha256={project.sha256}", f"--into={_WORK_DIR}"]
     if runs_code:
         options += [f"--requirement={requirement}" for requirement in project.requirements]
-        options += [f"--index={settings.project_index}"] if may_install(job, settings) else []
+    installs = runs_code and may_install(job, settings)
+    if installs:
+        options.append(f"--index={settings.project_index}")
     program, *command = container["command"]
     copy = f"{_ARCHIVE_VOLUME}-{name}"
     changes = {
         "name": name,
         "command": [program, "unpack", *options, "--", *command],
+        "env": _credentials(settings.project_index_secret) if installs and settings.project_index_secret else [],
         "volumeMounts": [{"name": _ARCHIVE_VOLUME, "mountPath": _PARTS_DIR, "readOnly": True}, {"name": copy, "mountPath": _WORK_DIR}],
     }
     sources = [
@@ -45,6 +49,14 @@ def add_project(job: Job, settings: OperatorSettings, pod: Manifest, name: str, 
     ]
     volumes = [{"name": _ARCHIVE_VOLUME, "projected": {"sources": sources}}, {"name": copy, "emptyDir": {}}]
     return strategic_merge(pod, {"spec": {group: [changes], "volumes": volumes}})
+
+
+def _credentials(secret: str) -> list[Manifest]:
+    """Return the variables with the credentials for the index. They are optional, because the image may satisfy the requirements."""
+    return [
+        {"name": variable, "valueFrom": {"secretKeyRef": {"name": secret, "key": key, "optional": True}}}
+        for key, variable in CREDENTIAL_VARIABLES.items()
+    ]
 
 
 def may_install(job: Job, settings: OperatorSettings) -> bool:

@@ -20,8 +20,8 @@ UNPACK = ["fedcore", "unpack", "--parts=/etc/fedcore/project", f"--sha256={'0' *
 INSTALL = ["--requirement=scikit-learn>=1.5", "--index=https://index.example.com/simple"]
 
 
-def containers(changes):
-    pods = [pod["spec"] for pod in dry_run_manifests(make_job(changes), WITH_INDEX) if pod["kind"] == "Pod"]
+def containers(changes, settings=WITH_INDEX):
+    pods = [pod["spec"] for pod in dry_run_manifests(make_job(changes), settings) if pod["kind"] == "Pod"]
     return {one["name"]: one for pod in pods for one in (*pod["containers"], *pod.get("initContainers", ()))}
 
 
@@ -57,6 +57,14 @@ def test_only_pods_that_may_have_to_install_reach_the_index(changes, expected):
     rules = [policy["spec"]["egress"] for policy in network_policies(make_job(changes), WITH_INDEX)]
     assert [RULE in egress for egress in rules] == expected
     assert bool(rules[0]) == expected[0], "not even DNS for the others"
+
+
+@pytest.mark.parametrize(("project", "expected"), [(PROJECT, set()), (NEEDS, {"worker", "strategy"})])
+def test_only_containers_that_may_have_to_install_get_the_credentials_of_the_index(project, expected):
+    settings = WITH_INDEX.model_copy(update={"project_index_secret": "package-index"})
+    changes = {"project": project, "task.initialWeights": "start.safetensors", **STRATEGY}
+    assert {name for name, one in containers(changes, settings).items() if "package-index" in json.dumps(one)} == expected
+    assert forbidden_fields(make_job(changes), settings) == [], "it need not be in jobs.allowed.secrets"
 
 
 @pytest.mark.parametrize(
