@@ -9,10 +9,19 @@ from typing import Any
 import yaml
 
 from support import discovery
+from support.programs import leave_out
 from support.prometheus import Prometheus, Server
+from tests.cluster import modules
+from tests.cluster.commands import PATIENCE, wait_until
+from tests.cluster.errors import Unavailable
 from tests.cluster.kubernetes import Kubernetes, Manifest
+from tests.e2e.conftest import CHART, Installed
 from tests.e2e.pods import Pod, wait_ready
 
+MONITORING = "monitoring"
+"""The namespace that may scrape by default."""
+KINDS = ("podmonitor", "servicemonitor", "prometheusrule")
+INTERVAL_SECONDS = 2
 _NAME = "prometheus"
 _PORT = 9090
 _RBAC = "rbac.authorization.k8s.io"
@@ -20,6 +29,37 @@ _READS = [
     {"apiGroups": [""], "resources": ["pods", "services"], "verbs": ["get", "list", "watch"]},
     {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["get", "list", "watch"]},
 ]
+
+
+@contextmanager
+def monitored(cluster: Kubernetes, operator: Installed, images: tuple[str, str]) -> Iterator[Prometheus]:
+    """Run a Prometheus, with the release as it is where the Prometheus operator is installed. ``images`` are those of `prometheus`."""
+    try:
+        files = modules.PROMETHEUS_OPERATOR.files("example/prometheus-operator-crd")
+    except Unavailable as reason:
+        leave_out(str(reason))
+    crds = "\n---\n".join(files[f"monitoring.coreos.com_{kind}s.yaml"] for kind in KINDS)
+    cluster.kubectl("apply", "--server-side", "--filename=-", stdin=crds)
+    cluster.kubectl("wait", "--for=condition=Established", "--timeout=60s", *(f"crd/{kind}s.monitoring.coreos.com" for kind in KINDS))
+    cluster.kubectl("delete", "namespace", MONITORING, "--ignore-not-found", seconds=PATIENCE)  # waits for that of an earlier module
+    labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+    cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": MONITORING, "labels": labels}})
+    release = ("fedcore", f"--namespace={operator.namespace}")
+    changes = ("--reset-then-reuse-values", f"--set=monitoring.interval={INTERVAL_SECONDS}s")
+    cluster.helm("upgrade", release[0], CHART, *release[1:], "--wait", "--timeout=180s", *changes)
+    try:
+        operator.wait_leads()
+        pods, services, rules = (cluster.get(kind, f"--namespace={operator.namespace}")["items"] for kind in KINDS)
+        wait_until("an account for Prometheus", lambda: "default" in cluster.kubectl("get", "serviceaccounts", f"--namespace={MONITORING}"))
+        with prometheus(cluster, MONITORING, images, [*pods, *services], *rules) as found:
+            # What happens before the first scrape raises no rate.
+            found.wait_for("the operator", lambda server: server.value("fedcore_operator_leader") == 1)
+            yield found
+    finally:
+        cluster.kubectl("delete", "namespace", MONITORING, "--wait=false")
+        cluster.helm("rollback", *release, "1", "--wait", "--timeout=180s")
+        cluster.kubectl("delete", "crd", *(f"{kind}s.monitoring.coreos.com" for kind in KINDS))
+        operator.wait_leads()
 
 
 @contextmanager

@@ -13,24 +13,16 @@ import pytest
 from fedcore.protocol.auth.tokens import make_token
 from fedcore.spec import Status
 from support.asking import ask
-from support.programs import leave_out
 from support.prometheus import Prometheus
-from tests.cluster import modules
 from tests.cluster.commands import wait_until
-from tests.cluster.errors import Unavailable
 from tests.dashboards.drawing import draw
 from tests.dashboards.queries import Source, queries, shipped, values
-from tests.e2e.conftest import CHART
 from tests.e2e.jobs import apply_job, apply_slow_job
 from tests.e2e.nodes import kill_container
-from tests.e2e.scraping import prometheus as scraping
+from tests.e2e.scraping import INTERVAL_SECONDS, monitored
 
 pytestmark = pytest.mark.e2e
 
-MONITORING = "monitoring"
-"""The namespace that may scrape by default."""
-KINDS = ("podmonitor", "servicemonitor", "prometheusrule")
-INTERVAL_SECONDS = 2
 FAULTY = {
     "task": {"entrypoint": "uneven_task:task", "parameters": {"images": "1000", "seconds": "0.3", "slow": "2.5", "spoilt": "5"}},
     "quorum": {"percent": 50, "graceSeconds": 1},
@@ -78,34 +70,8 @@ BRIEF = {"rounds": 1, "workers": {"replicas": 2}, "task": {"entrypoint": "fedcor
 
 @pytest.fixture(scope="module")
 def scraped(local_cluster, operator, prometheus_image, numpy_worker_image):
-    """A Prometheus, and the release as it is where the Prometheus operator is installed."""
-    cluster = local_cluster
-    try:
-        files = modules.PROMETHEUS_OPERATOR.files("example/prometheus-operator-crd")
-    except Unavailable as reason:
-        leave_out(str(reason))
-    crds = "\n---\n".join(files[f"monitoring.coreos.com_{kind}s.yaml"] for kind in KINDS)
-    cluster.kubectl("apply", "--server-side", "--filename=-", stdin=crds)
-    cluster.kubectl("wait", "--for=condition=Established", "--timeout=60s", *(f"crd/{kind}s.monitoring.coreos.com" for kind in KINDS))
-    labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-    cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": MONITORING, "labels": labels}})
-    release = ("fedcore", f"--namespace={operator.namespace}")
-    changes = ("--reset-then-reuse-values", f"--set=monitoring.interval={INTERVAL_SECONDS}s")
-    cluster.helm("upgrade", release[0], CHART, *release[1:], "--wait", "--timeout=180s", *changes)
-    try:
-        operator.wait_leads()
-        pods, services, rules = (cluster.get(kind, f"--namespace={operator.namespace}")["items"] for kind in KINDS)
-        wait_until("an account for Prometheus", lambda: "default" in cluster.kubectl("get", "serviceaccounts", f"--namespace={MONITORING}"))
-        images = prometheus_image, numpy_worker_image
-        with scraping(cluster, MONITORING, images, [*pods, *services], *rules) as found:
-            # What happens before the first scrape raises no rate.
-            found.wait_for("the operator", lambda server: server.value("fedcore_operator_leader") == 1)
-            yield found
-    finally:
-        cluster.kubectl("delete", "namespace", MONITORING, "--wait=false")
-        cluster.helm("rollback", *release, "1", "--wait", "--timeout=180s")
-        cluster.kubectl("delete", "crd", *(f"{kind}s.monitoring.coreos.com" for kind in KINDS))
-        operator.wait_leads()
+    with monitored(local_cluster, operator, (prometheus_image, numpy_worker_image)) as found:
+        yield found
 
 
 def is_ready(cluster, namespace, pod):

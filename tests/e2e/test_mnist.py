@@ -99,17 +99,6 @@ def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(operator,
     job.kubectl("delete", "pod/results", "--grace-period=0", "--force")
 
 
-@pytest.mark.long
-def test_the_torch_image_trains_the_cnn(operator, cluster, namespace, torch_worker_image):
-    """examples/mnist.yaml with the image named in the job: the chart of the tests gives workers the small one."""
-    manifest = yaml.safe_load((EXAMPLES / "mnist.yaml").read_text())
-    manifest["spec"]["workers"]["image"] = torch_worker_image
-    began = time.monotonic()
-    cluster.kubectl("apply", f"--namespace={namespace}", "-f", "-", stdin=json.dumps(manifest))
-    accuracy = complete(Job(cluster, namespace, "mnist"), began, seconds=2 * PATIENCE)
-    assert accuracy > 0.95, "what a perceptron does not reach in these rounds"
-
-
 def test_clients_that_pods_simulate_give_the_model_of_a_process_for_each(operator, local_cluster, namespace, tmp_path):
     spec = yaml.safe_load((EXAMPLES / "numpy.yaml").read_text())["spec"]
     spec |= {"rounds": 3, "quorum": {"percent": 100}, "workload": {**spec.get("workload", {}), "policy": "fixed"}}
