@@ -72,7 +72,7 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
 def _code(job: Job) -> str:
     """Return what identifies the code of a run: the job's project and the workers' image.
 
-    The operator's default image is not named, so that a run in a bucket can continue after an upgrade or on another cluster.
+    The image of the job's profile is not named, so that a run in a bucket can continue after an upgrade or on another cluster.
     """
     project, workers = job.spec.project, job.spec.workers
     image = workers.image or "default"
