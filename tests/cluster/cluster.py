@@ -64,14 +64,14 @@ class LocalCluster(Kubernetes):
         self.slot.release()
 
 
-def start(nodes: int, images: Path | None = None) -> LocalCluster:
+def start(nodes: int, images: Path | None = None, *, ipv6: bool = False) -> LocalCluster:
     """Start a cluster that ends with this process, however that ends. Its nodes have the images of an `image_store`."""
     sandbox_archive()
     reap()
     slot = take_free()
     ending, lifeline = os.pipe()
     try:
-        return _start(slot, nodes, (ending, lifeline), images)
+        return _start(slot, nodes, (ending, lifeline), images, ipv6=ipv6)
     except BaseException:
         clear(slot)
         os.close(lifeline)
@@ -128,9 +128,9 @@ def stop_kept() -> None:
     reap()
 
 
-def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None, images: Path | None = None) -> LocalCluster:
+def _start(slot: Slot, nodes: int, pipe: tuple[int, int] | None, images: Path | None = None, *, ipv6: bool = False) -> LocalCluster:
     slot.state.mkdir(parents=True)
-    folder, addresses = programs(), Addresses(slot.number)
+    folder, addresses = programs(), Addresses(slot.number, ipv6)
     names = [CONTROL_PLANE, *(f"node-{number}" for number in range(1, nodes + 1))]
     with ThreadPoolExecutor() as pool:
         ending = pipe[0] if pipe else None

@@ -3,13 +3,14 @@
 import ssl
 import urllib.request
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from fedcore._util.process.addresses import host_port
 from tests.cluster.commands import wait_until
 from tests.cluster.credentials import Authority
 from tests.cluster.machine import Machine
-from tests.cluster.network import FIRST_SERVICE, PODS, SERVICES, Addresses
+from tests.cluster.network import Addresses
 
 NODE_GRACE = "16s"
 """A node that was cut off is marked after this long, the least that controllers accept beside a report each 5 s."""
@@ -45,21 +46,24 @@ class ApiServer:
     address: str
     port: int = 6443
     etcd_port: int = 2379
+    network: Addresses = field(default_factory=lambda: Addresses(0))
 
     @property
     def url(self) -> str:
         """As written into kubeconfig files."""
-        return f"https://{self.address}:{self.port}"
+        return f"https://{host_port(self.address, self.port)}"
 
     def arguments(self, extra: Sequence[str]) -> list[str]:
         """Arguments of kube-apiserver."""
         names = "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:localhost"
-        certificate, key = self.authority.issue("apiserver", "/CN=kube-apiserver", f"{names},IP:{FIRST_SERVICE},IP:{self.address}")
+        certificate, key = self.authority.issue(
+            "apiserver", "/CN=kube-apiserver", f"{names},IP:{self.network.first_service},IP:{self.address}"
+        )
         return [
             f"{self.programs}/kube-apiserver",
             f"--etcd-servers=http://127.0.0.1:{self.etcd_port}",
             f"--secure-port={self.port}",
-            f"--service-cluster-ip-range={SERVICES}",
+            f"--service-cluster-ip-range={self.network.services}",
             f"--tls-cert-file={certificate}",
             f"--tls-private-key-file={key}",
             f"--client-ca-file={self.authority.certificate}",
@@ -105,7 +109,7 @@ def controllers(server: ApiServer, folder: Path, extra: Sequence[str]) -> list[s
 
 def start_control_plane(machine: Machine, programs: Path, authority: Authority, addresses: Addresses) -> ApiServer:
     """Start everything on the machine and return when the API server is ready."""
-    server = ApiServer(programs, authority, addresses.control_plane)
+    server = ApiServer(programs, authority, addresses.control_plane, network=addresses)
     kubelet_certificate, kubelet_key = authority.issue("apiserver-kubelet", "/O=system:masters/CN=apiserver")
     machine.start("etcd", etcd(programs, machine.home / "etcd"))
     machine.start(
@@ -125,7 +129,7 @@ def start_control_plane(machine: Machine, programs: Path, authority: Authority, 
     signing = [f"--cluster-signing-cert-file={authority.certificate}", f"--cluster-signing-key-file={authority.key}"]
     machine.start(
         "controllers",
-        controllers(server, machine.home, [f"--cluster-cidr={PODS}", f"--node-monitor-grace-period={NODE_GRACE}", *signing]),
+        controllers(server, machine.home, [f"--cluster-cidr={addresses.all_pods}", f"--node-monitor-grace-period={NODE_GRACE}", *signing]),
     )
     scheduler = authority.kubeconfig(machine.home / "scheduler.kubeconfig", server.url, "/CN=system:kube-scheduler")
     machine.start("scheduler", [f"{programs}/kube-scheduler", f"--kubeconfig={scheduler}", "--leader-elect=false"])

@@ -130,7 +130,7 @@ def namespace(cluster: Kubernetes) -> Iterator[str]:
 
 
 @contextmanager
-def own_cluster(nodes: int, *, torch: bool = False) -> Iterator[LocalCluster]:
+def own_cluster(nodes: int, *, torch: bool = False, ipv6: bool = False) -> Iterator[LocalCluster]:
     """A further cluster, for tests of what there can be only once. Its nodes have the images, with ``torch`` also that with PyTorch."""
     if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         pytest.skip("needs a cluster of its own; the one of FEDCORE_E2E_KUBECONFIG is in use")
@@ -139,7 +139,7 @@ def own_cluster(nodes: int, *, torch: bool = False) -> Iterator[LocalCluster]:
         images = node_images(torch=torch)
     except Unavailable as reason:
         leave_out(f"no test cluster: {reason}")
-    running = start(nodes, images)
+    running = start(nodes, images, ipv6=ipv6)
     try:
         yield running
     finally:

@@ -5,11 +5,12 @@ import textwrap
 import urllib.request
 from pathlib import Path
 
+from fedcore._util.process.addresses import host_port
 from tests.cluster.commands import wait_until
 from tests.cluster.controlplane import ApiServer
 from tests.cluster.image_store import import_image, link_images, start_containerd
 from tests.cluster.machine import Machine
-from tests.cluster.network import FIRST_SERVICE, PODS, SERVICES, Addresses
+from tests.cluster.network import Addresses
 from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
 from tests.cluster.slots import Slot, control_groups
 
@@ -21,7 +22,7 @@ VOLUMES = 25
 
 def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, images: Path | None) -> None:
     """Start containerd, kubelet and kube-proxy of node ``number``, with the images of a store. It is ready when the API says so."""
-    addresses = Addresses(slot.number)
+    addresses = server.network
     home = machine.home
     _start_runtime(machine, number, addresses, images)
     kubeconfig = server.authority.kubeconfig(home / "kubelet.kubeconfig", server.url, f"/O=system:nodes/CN=system:node:{machine.name}")
@@ -42,7 +43,7 @@ def start_node(machine: Machine, number: int, slot: Slot, server: ApiServer, ima
             f"{server.programs}/kube-proxy",
             f"--kubeconfig={proxy}",
             f"--hostname-override={machine.name}",
-            f"--cluster-cidr={PODS}",
+            f"--cluster-cidr={addresses.all_pods}",
             "--proxy-mode=iptables",
             "--conntrack-max-per-core=0",  # the limit is the whole kernel's, not this machine's
         ],
@@ -55,7 +56,8 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
     kube-router looks for its node once and gives up. Unnoticed, that would leave every policy without effect. It comes after kube-proxy's
     first pass: if both change the packet filter at once, that pass fails, and may not be repeated for minutes.
     """
-    wait_until(f"services of {machine.name}", lambda: f"{FIRST_SERVICE}/32" in machine.run("iptables-save", "--table=nat"), seconds=60)
+    save = "ip6tables-save" if addresses.ipv6 else "iptables-save"
+    wait_until(f"services of {machine.name}", lambda: f"{addresses.first_service}/" in machine.run(save, "--table=nat"), seconds=60)
     kubeconfig = server.authority.kubeconfig(machine.home / "router.kubeconfig", server.url, "/O=system:masters/CN=kube-router")
     machine.start(
         "router",
@@ -67,12 +69,13 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
             "--run-loadbalancer=false",
             f"--kubeconfig={kubeconfig}",
             f"--hostname-override={machine.name}",
-            f"--service-cluster-ip-range={SERVICES}",
+            f"--service-cluster-ip-range={addresses.services}",
+            *(["--enable-ipv6=true", "--enable-ipv4=false"] if addresses.ipv6 else []),
             f"--health-port={POLICIES_HEALTH_PORT}",
             "--iptables-sync-period=5s",
         ],
     )
-    url = f"http://{addresses.node(number)}:{POLICIES_HEALTH_PORT}/healthz"
+    url = f"http://{host_port(addresses.node(number), POLICIES_HEALTH_PORT)}/healthz"
 
     def enforces() -> bool:
         try:
@@ -110,13 +113,14 @@ def _start_runtime(machine: Machine, number: int, addresses: Addresses, images: 
         machine.run("mount", "--types=tmpfs", "tmpfs", "/var/lib/containerd")
         link_images(images, machine)
     (home / "cni-configuration").mkdir()
+    everywhere = "::/0" if addresses.ipv6 else "0.0.0.0/0"
     bridge = {
         "type": "bridge",
         "bridge": "pods",
         "isGateway": True,
         "hairpinMode": True,
         "ipMasq": False,
-        "ipam": {"type": "host-local", "ranges": [[{"subnet": addresses.pods(number)}]], "routes": [{"dst": "0.0.0.0/0"}]},
+        "ipam": {"type": "host-local", "ranges": [[{"subnet": addresses.pods(number)}]], "routes": [{"dst": everywhere}]},
     }
     plugins = [bridge, {"type": "portmap", "capabilities": {"portMappings": True}}]
     (home / "cni-configuration/10-pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins}))

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from fedcore._util.process.addresses import host_port
 from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
 from support.operator_objects import DEFAULT_PROFILE
@@ -66,7 +67,7 @@ class Site:
                 [sys.executable, "-m", "fedcore_operator", "run"], env=environment, cwd="/", stdout=output, stderr=subprocess.STDOUT
             )
         try:
-            yield Operator(process, log_file, health, metrics)
+            yield Operator(process, log_file, health, metrics, settings.get("bind_address", "127.0.0.1"))
         finally:
             if process.poll() is None:
                 process.kill()
@@ -81,12 +82,13 @@ class Operator:
     log_file: Path
     health_port: int
     metrics_port: int
+    host: str
 
     def asked(self, path: str) -> tuple[int, str]:
         """Status and text of ``/readyz``, ``/metrics`` or ``/healthz``; 0 while it does not listen."""
         port = self.health_port if path == "/healthz" else self.metrics_port
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=10) as answer:
+            with urllib.request.urlopen(f"http://{host_port(self.host, port)}{path}", timeout=10) as answer:
                 return answer.status, answer.read().decode().strip()
         except urllib.error.HTTPError as refused:
             return refused.code, refused.read().decode().strip()
@@ -96,7 +98,7 @@ class Operator:
     def scraped(self) -> bytes:
         """Answer to a scrape, packed, as Prometheus asks for it."""
         accept = {"Accept": "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.3", "Accept-Encoding": "gzip"}
-        request = urllib.request.Request(f"http://127.0.0.1:{self.metrics_port}/metrics", headers=accept)
+        request = urllib.request.Request(f"http://{host_port(self.host, self.metrics_port)}/metrics", headers=accept)
         with urllib.request.urlopen(request, timeout=30) as answer:
             return bytes(answer.read())
 

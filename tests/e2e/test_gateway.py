@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from fedcore import __version__
+from fedcore._util.process.addresses import host_port
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
 from tests.cluster.fixtures import own_cluster
@@ -34,7 +35,7 @@ class Outside:
 
     def __init__(self, gateway, folder):
         self.gateway, self.folder, self.started = gateway, folder, []
-        self.url = f"https://{gateway.host}:{gateway.port}"
+        self.url = f"https://{host_port(gateway.host, gateway.port)}"
         self.environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
         self.environment["PYTHONPATH"] = f"{REPOSITORY}:{REPOSITORY / 'tests/support'}"  # where the task is
         (folder / "ca.pem").write_bytes(gateway.ca)

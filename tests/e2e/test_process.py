@@ -13,6 +13,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 
 from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
+from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
 from support.programs import program
 from tests.e2e.figures import record_figure
@@ -44,7 +45,7 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
         one.wait_ready()
         job = apply_job(place.cluster, namespace, "logged", {"suspend": True})
         job.wait("verdict", lambda status: status.conditions)
-        with place.operator("two", log_level="debug", log_format="text") as two:
+        with place.operator("two", log_level="debug", log_format="text", bind_address="::1" if has_ipv6() else "127.0.0.1") as two:
             two.wait_until("a follower", lambda: two.asked("/readyz") == (200, "follower"))
             two.wait_until("its watches", lambda: two.asked("/healthz")[0] == 200)
             assert "lease_taken" not in two.log()

@@ -20,7 +20,7 @@ from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
 from tests.cluster.machine import start_machine
-from tests.cluster.network import PODS, Addresses
+from tests.cluster.network import Addresses
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import image_values
 from tests.e2e.figures import record_figure
@@ -132,11 +132,12 @@ def site_on_a_cluster(name, folder, gateway):
     write_policy(folder, gateway, "/data")
     (folder / "ca.pem").write_bytes(gateway.ca)
     with own_cluster(1, torch=True) as cluster:
-        node, outside = cluster.machine("node-1"), Addresses(cluster.slot.number).host
+        addresses = Addresses(cluster.slot.number)
+        node, outside = cluster.machine("node-1"), addresses.host
         write_data(node.home / "volume-1", name)
         with closed(node, outside), squid(gateway, outside) as proxy:
             # This machine knows no way to pods.
-            node.network("iptables", "-t", "nat", "-A", "POSTROUTING", "-s", PODS, "-d", outside, "-j", "MASQUERADE")
+            node.network("iptables", "-t", "nat", "-A", "POSTROUTING", "-s", addresses.all_pods, "-d", outside, "-j", "MASQUERADE")
             cluster.apply(DIGITS)
             cluster.kubectl("create", "secret", "generic", "fedcore-site", f"--from-file={folder / name}.key")
             values = f"data.claimName=digits,state.storageClass=local,state.size=1Gi,env.HTTPS_PROXY=http://{outside}:{proxy.port}"

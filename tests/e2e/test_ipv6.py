@@ -1,0 +1,35 @@
+"""A cluster whose nodes, pods and Services have only IPv6 addresses, with the chart's default values."""
+
+import pytest
+
+from support.ipv6 import has_ipv6
+from tests.cluster.commands import wait_until
+from tests.cluster.fixtures import own_cluster
+from tests.e2e.gateway import STUDY, SYSTEM, Gateway
+from tests.e2e.jobs import apply_slow_job
+from tests.e2e.test_gateway import Outside
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")]
+
+
+def test_a_job_with_a_site_succeeds(tmp_path):
+    """This takes every connection: probes, the operator's watches and polls, workers, and a site through the gateway and its hub."""
+    with own_cluster(2, ipv6=True) as cluster:
+        outside = Outside(Gateway(cluster), tmp_path)
+        tested = cluster.helm("test", "fedcore", f"--namespace={SYSTEM}", "--logs", "--timeout=300s")
+        assert "its network policy is enforced" in tested
+        outside.gateway.admit("hospital", tmp_path)
+        try:
+            outside.site("hospital", entrypoint="held_task:Held")
+            workers = {"replicas": 3, "sites": [{"name": "hospital", "indexes": "0"}]}
+            spec = {"rounds": 4, "quorum": {"percent": 100}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}}
+            job = apply_slow_job(cluster, STUDY, "six", spec, hold=3)
+            job.wait_round(3)  # which the operator knows only by polling
+            addresses = [one["ip"] for pod in job.pods() for one in pod["status"]["podIPs"]]
+            assert [":" in address for address in addresses] == [True, True, True]
+            job.release()
+            assert job.wait_end() == "Completed"
+            assert (job.status().result.rounds, job.status().restarts) == (4, 0)
+            wait_until("the site's report", lambda: any(tmp_path.glob("hospital/six-*/report.json")))
+        finally:
+            outside.stop()
