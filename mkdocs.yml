@@ -64,6 +64,7 @@ nav:
       - Trackers: trackers.md
   - Operate:
       - Install on Kubernetes: install.md
+      - Profiles: profiles.md
       - From a folder to a cluster: submit.md
       - Keep the model, continue a job: job-lifecycle.md
       - Sites on a cluster: gateway.md

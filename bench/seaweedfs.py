@@ -1,4 +1,4 @@
-"""An S3 server on the loopback interface, for benchmarks and tests: SeaweedFS from conda-forge."""
+"""An S3 server on this machine, for benchmarks and tests: SeaweedFS from conda-forge."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def find_seaweedfs() -> str | None:
 
 
 @contextlib.contextmanager
-def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
+def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str, str]]:
     """Run a server with the empty bucket `BUCKET` inside a ``with`` block, and yield the environment variables for its clients."""
     with tempfile.TemporaryDirectory(prefix="fedcore-s3-") as name:
         folder = Path(name)
@@ -54,7 +54,7 @@ def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
         (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
         flags = [f"{service}.port{kind}" for service in _SERVICES for kind in ("", ".grpc")]
         ports = dict(zip(flags, _free_ports(len(flags)), strict=True))
-        options = {"ip": "127.0.0.1", "dir": folder, "s3.config": folder / "s3.json", "s3.localSocket": folder / "s3.sock", **ports}
+        options = {"ip": host, "dir": folder, "s3.config": folder / "s3.json", "s3.localSocket": folder / "s3.sock", **ports}
         options |= {"s3.port.iceberg": 0, "filer.localSocket": folder / "filer.sock", "master.peers": "none"}
         options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}  # volumes grow only as they are filled
         command = [program, "-logtostderr", "server", "-s3", *(f"-{flag}={value}" for flag, value in options.items())]
@@ -63,13 +63,13 @@ def start_seaweedfs(program: str) -> Iterator[dict[str, str]]:
                 deadline = time.monotonic() + 120
                 steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/")]
                 while steps:
-                    if _request(ports[f"{steps[0][0]}.port"], *steps[0][1:]):
+                    if _request(host, ports[f"{steps[0][0]}.port"], *steps[0][1:]):
                         del steps[0]
                     if server.poll() is not None or time.monotonic() > deadline:
                         raise RuntimeError(f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}")
                     time.sleep(0.05)
                 variables = {
-                    "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}",
+                    "AWS_ENDPOINT_URL": f"http://{host}:{ports['s3.port']}",
                     "AWS_ACCESS_KEY_ID": _KEYS["accessKey"],
                     "AWS_SECRET_ACCESS_KEY": _KEYS["secretKey"],
                     "AWS_REGION": "us-east-1",
@@ -99,8 +99,8 @@ def _free_ports(count: int) -> list[int]:
         return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
-def _request(port: int, method: str, path: str) -> bool:
-    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+def _request(host: str, port: int, method: str, path: str) -> bool:
+    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection(host, port, timeout=30)) as connection:
         connection.request(method, path)
         return connection.getresponse().status < 300
     return False

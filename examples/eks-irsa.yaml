@@ -1,6 +1,6 @@
 # For EKS with data in S3: the workers' ServiceAccount has a role that may read the bucket (IRSA), and a NetworkPolicy allows STS and S3.
 # The data is the complete MNIST. Copy its four idx files to s3://my-bucket/mnist/, and replace account, role and bucket in this file.
-# The operator must allow the account: jobs.allowed.serviceAccounts in examples/eks/values.yaml.
+# The operator must allow the account: jobs.allowed.serviceAccounts in its values, as in examples/eks/values.yaml.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,6 +21,7 @@ spec:
   egress:
     - to:
         - ipBlock: {cidr: 0.0.0.0/0, except: [169.254.169.254/32]}
+        - ipBlock: {cidr: "::/0", except: ["fd00:ec2::254/128"]}
       ports:
         - {port: 443, protocol: TCP}
 ---

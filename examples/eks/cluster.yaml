@@ -19,6 +19,8 @@ addons:
     configurationValues: '{"enableNetworkPolicy": "true"}'     # without it, network policies have no effect
   - name: aws-ebs-csi-driver               # volumes for checkpoints
     configurationValues: '{"defaultStorageClass": {"enabled": true}}'     # EKS has no default StorageClass otherwise
+autoModeConfig: {enabled: false}
+# disablePodIMDS: jobs run their users' code, which must not get the role of its node.
 managedNodeGroups:
   - name: on-demand                        # operator and coordinators
     amiFamily: AmazonLinux2023
@@ -27,6 +29,7 @@ managedNodeGroups:
     maxSize: 4
     desiredCapacity: 2
     privateNetworking: true
+    disablePodIMDS: true
   - name: spot                             # workers without a GPU
     amiFamily: AmazonLinux2023
     instanceTypes: [m7i.xlarge, m6i.xlarge, m6a.xlarge, m5.xlarge]     # several types, so that spot capacity is more likely
@@ -36,6 +39,7 @@ managedNodeGroups:
     desiredCapacity: 2
     volumeSize: 60
     privateNetworking: true
+    disablePodIMDS: true
   - name: gpu-spot                         # workers with a GPU; empty until you scale it up
     amiFamily: AmazonLinux2023
     instanceTypes: [g6.xlarge, g5.xlarge, g4dn.xlarge]
@@ -45,5 +49,6 @@ managedNodeGroups:
     desiredCapacity: 0
     volumeSize: 80                         # the worker image with PyTorch is large
     privateNetworking: true
+    disablePodIMDS: true
     taints:
       - {key: nvidia.com/gpu, value: "true", effect: NoSchedule}

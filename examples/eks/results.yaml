@@ -1,4 +1,5 @@
-# Mounts the checkpoint volume of a finished job, so that you can copy the model from it: see docs/eks.md. Do not use it while the job runs.
+# Mounts the checkpoint volume of a finished job, so that you can copy the model from it without `kubectl fedjob report`.
+# Do not use it while the job runs.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -16,4 +17,4 @@ spec:
         - {name: results, mountPath: /results, readOnly: true}
   volumes:
     - name: results
-      persistentVolumeClaim: {claimName: mnist-gpu-results}
+      persistentVolumeClaim: {claimName: my-claim}               # status.checkpointClaim of the job

@@ -1,6 +1,22 @@
-# Values of the chart for the cluster in examples/eks/cluster.yaml:
-# helm install ... --values examples/eks/values.yaml --values build/images.yaml
+# Values of the chart for managed node groups (cluster.yaml): coordinators run on demand, and workers on spot nodes.
 nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}     # keeps the operator off spot nodes
+test: {namespace: training}
 jobs:
-  allowed: {serviceAccounts: [mnist-data, checkpoints]}   # for examples/eks-irsa.yaml and examples/eks-s3.yaml
-  networkPolicy: {enabled: true}   # enforced by the cluster's vpc-cni
+  allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
+profiles:
+  default:
+    coordinator:
+      nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}
+    workers:
+      nodeSelector: {eks.amazonaws.com/capacityType: SPOT}
+  gpu-spot:                                # one GPU for each worker
+    namespaces: [training]
+    coordinator:
+      resources:
+        requests: {cpu: 500m, memory: 1Gi}
+    workers:
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+      resources:
+        requests: {cpu: "2", memory: 8Gi}
+        limits: {memory: 8Gi, nvidia.com/gpu: "1"}

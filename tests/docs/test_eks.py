@@ -8,6 +8,7 @@ from itertools import pairwise
 import pytest
 import yaml
 
+from fedcore_operator.api.settings import OperatorSettings
 from images.build import IMAGES, chart_values
 from tests.cluster.places import REPOSITORY
 
@@ -54,19 +55,30 @@ def test_the_images_of_the_first_step_are_images():
 
 
 @pytest.mark.apiserver
-def test_the_chart_takes_the_values(apiserver, tmp_path):
+@pytest.mark.parametrize(
+    ("folder", "label", "on_demand", "spot"),
+    [
+        ("examples/eks", "eks.amazonaws.com/capacityType", "ON_DEMAND", "SPOT"),
+        ("examples/eks/auto-mode", "karpenter.sh/capacity-type", "on-demand", "spot"),
+    ],
+)
+def test_the_chart_takes_the_values_and_keeps_coordinators_off_spot_nodes(apiserver, tmp_path, folder, label, on_demand, spot):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(IMAGES)}
     registry = "111122223333.dkr.ecr.eu-west-1.amazonaws.com"
     (tmp_path / "images.yaml").write_text(json.dumps(chart_values(digests, registry)), encoding="utf-8")
-    (install,) = [words for words in of("helm") if words[1] == "install"]
-    files = [words for place, words in enumerate(install) if install[place - 1] == "--values"]
-    assert files == ["examples/eks/values.yaml", "build/images.yaml"]
-    values = [f"--values={REPOSITORY / files[0]}", f"--values={tmp_path / 'images.yaml'}"]
+    assert f"export EKS={folder}" in COMMANDS
+    (install,) = [words for words in of("helm") if words[1:3] == ["install", "fedcore"]]
+    assert [value for flag, value in pairwise(install) if flag == "--values"] == ["$EKS/values.yaml", "build/images.yaml"]
+    values = [f"--values={REPOSITORY / folder / 'values.yaml'}", f"--values={tmp_path / 'images.yaml'}"]
     rendered = apiserver.helm("template", install[2], REPOSITORY / install[3], *values)
     (deployment,) = [one for one in yaml.safe_load_all(rendered) if one and one["kind"] == "Deployment"]
     spec = deployment["spec"]["template"]["spec"]
     assert spec["containers"][0]["image"] == f"{registry}/fedcore-operator@{digests['operator']}"
-    assert spec["nodeSelector"] == {"eks.amazonaws.com/capacityType": "ON_DEMAND"}
+    assert spec["nodeSelector"] == {label: on_demand}
+    profiles = OperatorSettings.read({one["name"]: one.get("value", "x") for one in spec["containers"][0]["env"]}).profiles
+    placed = {name: (one.coordinator.node_selector, one.workers.node_selector) for name, one in profiles.items()}
+    assert placed == dict.fromkeys(["default", "gpu-spot"], ({label: on_demand}, {label: spot}))
+    assert profiles["gpu-spot"].workers.image == f"{registry}/fedcore-worker@{digests['worker']}"
 
 
 def test_names_in_the_page_are_those_in_the_files():
@@ -76,19 +88,19 @@ def test_names_in_the_page_are_those_in_the_files():
     assert scaled
     assert {one["--name"] for one in scaled} <= groups
     assert {one["--cluster"] for one in scaled} == {cluster["metadata"]["name"]}
-    claims = {
-        one["metadata"]["name"] for one in documents(REPOSITORY / "examples/eks-gpu-spot.yaml") if one["kind"] == "PersistentVolumeClaim"
-    }
-    reader = documents(REPOSITORY / "examples/eks/results.yaml")[0]
-    assert {reader["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"]} == claims
-    assert all(f"`{claim}`" in TEXT for claim in claims)
     irsa = {one["kind"]: one for one in documents(REPOSITORY / "examples/eks-irsa.yaml")}
     account = irsa["ServiceAccount"]["metadata"]["name"]
-    stored = {one["kind"]: one for one in documents(REPOSITORY / "examples/eks-s3.yaml")}
-    writer = stored["FederatedJob"]["spec"]["coordinator"]["template"]["spec"]["serviceAccountName"]
-    assert documents(REPOSITORY / "examples/eks/values.yaml")[0]["jobs"]["allowed"]["serviceAccounts"] == [account, writer]
-    assert stored["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]["fedcore.dev/job"] == stored["FederatedJob"]["metadata"]["name"]
-    assert [dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words] == [account, writer]
+    for folder in ("examples/eks", "examples/eks/auto-mode"):
+        assert documents(REPOSITORY / folder / "values.yaml")[0]["jobs"]["allowed"]["serviceAccounts"] == [account]
+    assert [dict(pairwise(words))["--name"] for words in of("eksctl") if "iamserviceaccount" in words] == [account]
+    stored = documents(REPOSITORY / "examples/eks/bucket.yaml")[0]["profiles"]["default"]
+    (association,) = [dict(pairwise(words)) for words in of("eksctl") if words[1:3] == ["create", "podidentityassociation"]]
+    assert association["--service-account-name"] == stored["coordinator"]["serviceAccountName"]
+    _, objects = json.loads((REPOSITORY / "examples/eks/s3-checkpoints.json").read_text(encoding="utf-8"))["Statement"]
+    assert objects["Resource"] == stored["bucket"].replace("s3://", "arn:aws:s3:::") + "/${aws:PrincipalTag/kubernetes-namespace}/*"
+    classes = [one["metadata"]["name"] for one in documents(REPOSITORY / "examples/eks/auto-mode/setup.yaml") if "provisioner" in one]
+    auto_mode = documents(REPOSITORY / "examples/eks/auto-mode/values.yaml")[0]
+    assert classes == [auto_mode["profiles"]["default"]["checkpointVolume"]["storageClass"]]
     selected = irsa["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]
     assert selected == {"fedcore.dev/job": irsa["FederatedJob"]["metadata"]["name"], "fedcore.dev/role": "worker"}
     bucket = "s3://my-bucket/mnist/"

@@ -23,15 +23,15 @@ WATCH_SECONDS = 10
 """A reader ends ``--watch`` when nothing more happens; so long it is looked at, then it is interrupted."""
 SECONDS = 540.0
 PAGES = {page.path: page for page in pages()}
-EKS = ("## 1. What you need", "## 2. The cluster", "## 3. Images", "## 4. The operator", "## 5. A first job", "## 8. Clean up")
-"""What lies between needs AWS: its volumes, its nodes with GPUs, its roles."""
+EKS = ("## 1. What you need", "## 3. Images", "## 5. The operator", "## 6. A first job", "## Clean up")
+"""The other sections need AWS, or images from public registries."""
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with own_cluster(1) as running:
-        # As on EKS, where the operator and coordinators are to be on nodes on demand.
-        running.kubectl("label", "nodes", "--all", "eks.amazonaws.com/capacityType=ON_DEMAND")
+    with own_cluster(2) as running:
+        for node, capacity in zip(running.nodes, ("ON_DEMAND", "SPOT"), strict=True):  # as on EKS
+            running.kubectl("label", "node", node, f"eks.amazonaws.com/capacityType={capacity}")
         yield running
 
 
@@ -107,4 +107,6 @@ def test_the_page_about_installing(typed):
 def test_the_operator_and_a_first_job_as_on_eks(typed, cluster):
     said = typed(sections(PAGES["docs/eks.md"], EKS))
     assert "federatedjob.fedcore.dev/numpy condition met" in said
+    assert "ok: profile gpu-spot in namespace training: its volume is writable" in said
+    assert re.search(r"^numpy-coordinator-1 .* node-1 ", said, re.MULTILINE), "on demand"
     assert "training" not in cluster.kubectl("get", "namespaces", "--output=name")

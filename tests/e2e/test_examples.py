@@ -13,7 +13,7 @@ from fedcore.spec.crd import definition_yaml
 from fedcore_operator.api.job import Job, parse_job
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.template_merge import template_problems
-from support.operator_objects import SETTINGS
+from support.operator_objects import make_settings
 from support.programs import leave_out
 from tests.cluster import modules
 from tests.cluster.errors import ClusterError, Unavailable
@@ -23,6 +23,7 @@ pytestmark = pytest.mark.apiserver
 
 EXAMPLES = REPOSITORY / "examples"
 JOBS = sorted(EXAMPLES.glob("*.yaml"))
+SETTINGS = make_settings(**{"gpu-spot": {"namespaces": ["*"]}})
 CRDS = {
     modules.KARPENTER: ("pkg/apis/crds", ("karpenter.k8s.aws_ec2nodeclasses", "karpenter.sh_nodepools")),
 }
@@ -70,6 +71,11 @@ def test_the_pod_for_results_is_taken_at_the_restricted_level(restricted):
     restricted("create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks/results.yaml"))
 
 
+@pytest.mark.parametrize("name", ["karpenter.yaml", "auto-mode/setup.yaml"])
+def test_the_node_pools_are_valid(name, apiserver, crds):
+    apiserver.kubectl("create", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLES / "eks" / name))
+
+
 @pytest.fixture(scope="module")
 def eksctl(apiserver, tmp_path_factory):
     """Check a cluster file by eksctl's own JSON schema. helm is the validator at hand: it checks a chart's values by a schema."""
@@ -88,6 +94,8 @@ def eksctl(apiserver, tmp_path_factory):
 def test_the_cluster_file_is_one_that_eksctl_reads(eksctl):
     text = (EXAMPLES / "eks/cluster.yaml").read_text()
     eksctl(text)
+    eksctl((EXAMPLES / "eks/auto-mode/cluster.yaml").read_text())
+    assert all(group["disablePodIMDS"] for group in yaml.safe_load(text)["managedNodeGroups"])
     for change in (("volumeSize", "diskSize"), ("privateNetworking: true", "privateNetworking: perhaps"), ("addonsConfig", "addonConfig")):
         assert change[0] in text
         with pytest.raises(ClusterError):

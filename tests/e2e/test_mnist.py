@@ -85,7 +85,6 @@ def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(operator,
     model = (tmp_path / "run/model.safetensors").read_bytes()
     assert accuracy == pytest.approx(here["metrics"]["accuracy"], abs=0.0001), "shown with four digits"
     assert job.status().result.sha256 == hashlib.sha256(model).hexdigest()
-    # As docs/eks.md fetches it.
     reader = yaml.safe_load((EXAMPLES / "eks/results.yaml").read_text())
     reader["spec"]["containers"][0]["image"] = coordinator_image
     reader["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"] = "results"

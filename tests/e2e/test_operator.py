@@ -25,7 +25,12 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
 
 
 def test_the_charts_own_test_passes(operator, cluster):
-    cluster.helm("test", operator.release, f"--namespace={operator.namespace}", "--timeout=180s")
+    """With the chart's default value for ``dns``, though the DNS of the test cluster is not a pod."""
+    said = cluster.helm("test", operator.release, f"--namespace={operator.namespace}", "--logs", "--timeout=300s")
+    assert "ok: the operator is ready" in said
+    assert "ok: profile default in namespace default: DNS resolves" in said
+    assert "ok: profile default in namespace default: its volume is writable" in said
+    assert cluster.get("fj", "--namespace=default")["items"] == []
 
 
 def test_a_template_with_a_typo_is_not_accepted_and_can_be_repaired(operator, cluster, namespace):
