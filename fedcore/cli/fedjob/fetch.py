@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import tarfile
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -153,12 +153,7 @@ def _reader(http: Http, kubectl: Kubectl, snapshot: Snapshot) -> Iterator[str]:
     if snapshot.status.images is None:
         raise CommandError(f"job {snapshot.name} has never started", USAGE)
     name = f"{snapshot.name}-report-{secrets.token_hex(3)}"
-    try:
-        path = f"/api/v1/namespaces/{snapshot.namespace}/pods/{snapshot.status.coordinator.pod_name}"
-        like = http.get(path)["spec"] if snapshot.status.coordinator.pod_name else snapshot.coordinator_pod
-    except ApiError:
-        like = snapshot.coordinator_pod
-    manifest = reader_pod(snapshot, name, snapshot.status.images.coordinator, like)
+    manifest = reader_pod(snapshot, name, snapshot.status.images.coordinator, _coordinator_spec(http, snapshot))
     kubectl.run("create", "--filename=-", stdin=json.dumps(manifest))
     try:
         try:
@@ -170,6 +165,18 @@ def _reader(http: Http, kubectl: Kubectl, snapshot: Snapshot) -> Iterator[str]:
         yield name
     finally:
         kubectl.run("delete", f"pod/{name}", "--wait=false", "--ignore-not-found")
+
+
+def _coordinator_spec(http: Http, snapshot: Snapshot) -> Mapping[str, Any]:
+    """Return the spec of the coordinator's pod, or what its claim records of it. The job's template lacks what its profile adds."""
+    namespace, pod = f"/api/v1/namespaces/{snapshot.namespace}", snapshot.status.coordinator.pod_name
+    with suppress(ApiError):
+        if pod:
+            return dict(http.get(f"{namespace}/pods/{pod}")["spec"])
+    with suppress(ApiError, KeyError):
+        claim = http.get(f"{namespace}/persistentvolumeclaims/{snapshot.claim}")
+        return dict(json.loads(claim["metadata"]["annotations"][READER_ANNOTATION])["pod"])
+    return snapshot.coordinator_pod
 
 
 def _last_event(http: Http, snapshot: Snapshot, name: str) -> str:

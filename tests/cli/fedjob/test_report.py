@@ -11,7 +11,7 @@ import pytest
 from obstore.store import MemoryStore
 
 from fedcore.cli.fedjob.errors import ApiError, CommandError
-from fedcore.cli.fedjob.fetch import fetch, open_reader, reader_pod, run_dir_of
+from fedcore.cli.fedjob.fetch import _coordinator_spec, fetch, open_reader, reader_pod, run_dir_of
 from fedcore.cli.fedjob.kubectl import Kubectl, Target
 from fedcore.cli.fedjob.report import ReportOptions, report
 from fedcore.cli.fedjob.snapshot import take_snapshot
@@ -20,9 +20,11 @@ from fedcore.coordinator.object_storage.working_copy import WorkingCopy
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import run_name
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
+from fedcore_operator.resources.pods import dry_run_manifests
 from support.checkpoints import write_checkpoint
 from support.events import Log, begin
 from support.fedjob_objects import UID, ago, ended, job, running, up
+from support.operator_objects import make_job, make_settings
 
 IMAGES = {"images": {"coordinator": "registry/fedcore-coordinator:1", "worker": "w"}}
 COMPLETE = ("Complete", "True", "Completed", "all 20 rounds are done")
@@ -49,13 +51,14 @@ class Cluster:
     job: dict
     pods: list = field(default_factory=list)
     context: str = "test"
+    claims: list = field(default_factory=list)
 
     def get(self, path, **_):
         if path.endswith("/federatedjobs/mnist"):
             return self.job
         if path.endswith(("/pods", "/events")):
             return {"items": self.pods if path.endswith("/pods") else []}
-        found = [pod for pod in self.pods if path.endswith(f"/pods/{pod['metadata']['name']}")]
+        found = [one for one in (*self.pods, *self.claims) if path.endswith(f"/{one['metadata']['name']}")]
         if not found:
             raise ApiError("not found", code=404)
         return found[0]
@@ -223,6 +226,12 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert run_dir_of(snapshot) == f"/var/lib/fedcore/mnist-{UID[:8]}"
     assert not any(key.startswith("fedcore.dev/") for key in manifest["metadata"]["labels"])
     assert spec["activeDeadlineSeconds"] > 0
+
+
+def test_the_pod_that_reads_follows_the_profile_after_the_coordinators_pod_is_gone():
+    claim = dry_run_manifests(make_job(), make_settings({"coordinator": {"nodeSelector": {"a": "b"}}}))[-1]
+    cluster = Cluster(running(FAILED, checkpointClaim=claim["metadata"]["name"]), claims=[claim])
+    assert _coordinator_spec(cluster, take_snapshot(cluster.job))["nodeSelector"] == {"a": "b"}
 
 
 def test_the_claim_of_a_template_has_the_operators_name_for_it():
