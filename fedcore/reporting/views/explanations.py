@@ -183,6 +183,15 @@ EXITS = {
         "was evicted because its node ran short of memory or disk space",
         "set resources.requests to what the pod needs, including ephemeral-storage",
     ),
+    "EmptyDirLimitExceeded": Explanation(
+        "wrote more to a temporary volume than its size limit allows",
+        "write less there, or raise emptyDir.sizeLimit of the volume that the message names, in workers.template or coordinator.template "
+        "(the default is the chart's jobs.scratchSize)",
+    ),
+    "StorageLimitExceeded": Explanation(
+        "used more of the node's disk than its limit allows",
+        "raise resources.limits.ephemeral-storage in workers.template or coordinator.template, or write fewer temporary files and logs",
+    ),
     "UnexpectedAdmissionError": Explanation(
         "was refused by its node", "check the node and its device plugins, for example the GPU plugin: `kubectl describe node`"
     ),
@@ -198,7 +207,9 @@ EXITS = {
     "DeletionByPodGC": Explanation("was on a node that no longer exists"),
     "TerminationByKubelet": Explanation("was stopped by its node"),
     "DisruptionTarget": Explanation("was stopped by the cluster"),
-    "DeadlineExceeded": Explanation("reached the activeDeadlineSeconds of its pod"),
+    "DeadlineExceeded": Explanation(
+        "reached the activeDeadlineSeconds of its pod", "raise or remove activeDeadlineSeconds in workers.template or coordinator.template"
+    ),
     "Failed": Explanation("failed before it started"),
     "stopped": Explanation("stopped because the job is over"),
     "retired": Explanation("stopped because the job continues with fewer workers"),

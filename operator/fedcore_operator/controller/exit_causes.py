@@ -1,11 +1,14 @@
 """Why an attempt ended: a failure costs a restart, a disruption such as an eviction does not, and a fatal error ends the job.
 
+A pod that exceeds a limit of its own has failed, even if the kubelet calls it an eviction: the next attempt would exceed it too.
+
 Only pods of current attempts are examined. Pods of earlier attempts are deleted by the operator itself, and its own deletions must not
 count as disruptions.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -22,7 +25,21 @@ LOST_AFTER = timedelta(seconds=30)
 """A pod still present this long after its deletion deadline is on a node that is unresponsive. The deadline includes the grace period."""
 DISRUPTION_REASONS = {"Evicted", "NodeShutdown", "Preempting", "NodeLost", "Terminated", "Shutdown"}
 """Reasons of pods that the kubelet or a controller ended. ``Terminated`` and ``Shutdown``: the node shut down, depending on its version."""
+OWN_LIMITS = {
+    "EmptyDirLimitExceeded": re.compile(r"Evicted: Usage of EmptyDir volume "),
+    "StorageLimitExceeded": re.compile(r"Evicted: (Pod ephemeral local storage usage exceeds|Container \S+ exceeded its local ephemeral)"),
+    "DeadlineExceeded": re.compile(r"DeadlineExceeded: "),
+}
+"""Our reason for each ``reason: message`` of a pod that has exceeded a limit of its own.
 
+The messages are those of Kubernetes' pkg/kubelet/eviction/helpers.go. The lack of a DisruptionTarget condition would not do: a pod that a
+node under pressure refuses to admit is Evicted without one too.
+"""
+
+_VERDICT_WAIT = timedelta(seconds=15)
+"""How long to wait for the final phase of a pod whose container was stopped. It takes a second or two, unless a sidecar keeps running."""
+_STOPPED_BY_SIGNAL = {0, 137, 143}
+"""Exit codes after SIGTERM or SIGKILL. A worker handles the former, and leaves with 0."""
 _STOPPED = "stopped"
 _NAME_IN_USE = "name_in_use"
 _RUN_DIRECTORY_LOCKED = "RunDirectoryLocked"
@@ -48,13 +65,28 @@ def has_ended(pod: JobPod, now: datetime, *, exclusive_volume: bool = False) -> 
         The pod writes to a volume that the next attempt will write to. Then a pod on a node that is unresponsive has not ended: it may
         still write.
     """
+    if _awaits_verdict(pod, now):
+        return False
     is_lost = pod.deletion_deadline is not None and now >= pod.deletion_deadline + LOST_AFTER
     return pod.exit is not None or pod.terminated or (is_lost and not exclusive_volume)
+
+
+def _awaits_verdict(pod: JobPod, now: datetime) -> bool:
+    """Return whether something has stopped the container, and the kubelet may yet report that it was an eviction."""
+    container = pod.exit
+    if container is None or pod.has_final_phase or _is_disrupted(pod):
+        return False
+    was_stopped = container.code in _STOPPED_BY_SIGNAL and container.result is None and container.reason != _STOPPED
+    return was_stopped and now < container.at + _VERDICT_WAIT
 
 
 def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
     """Return how an attempt ended, given that it has."""
     max_chars = COORDINATOR_EXIT_CHARS if pod.index is None else WORKER_EXIT_CHARS
+    if limit := _exceeded_limit(pod):
+        # Omit the exit code: it only says how the process took the kubelet's signal.
+        time, started_at = (pod.terminated_at or now, None) if pod.exit is None else (pod.exit.at, pod.exit.started_at)
+        return AttemptEnd(Cause.FAILED, LastExit(reason=limit, message=pod.message[:max_chars], time=time), started_at)
     if pod.exit is None and pod.init_exit is not None and not _is_disrupted(pod):
         name, container = pod.init_exit
         # Omit the exit code field: it is not one of our codes, and must not end the job immediately.
@@ -77,6 +109,13 @@ def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
 def deleted_attempt_end(now: datetime) -> AttemptEnd:
     """Return the end of an attempt whose pod was seen before and no longer exists."""
     return AttemptEnd(Cause.DISRUPTED, LastExit(reason="Deleted", message="the pod no longer exists", time=now))
+
+
+def _exceeded_limit(pod: JobPod) -> str:
+    """Return the reason in `OWN_LIMITS` for which the kubelet has stopped a pod; empty if there is none, or the worker had finished."""
+    if pod.exit is not None and pod.exit.reason == _STOPPED:
+        return ""
+    return next((reason for reason, pattern in OWN_LIMITS.items() if pattern.match(f"{pod.reason}: {pod.message}")), "")
 
 
 def _is_disrupted(pod: JobPod) -> bool:

@@ -105,6 +105,8 @@ class JobPod:
     created_at: datetime
     terminated: bool = False
     """No container of the pod runs or will run again."""
+    has_final_phase: bool = True
+    """False until the kubelet reports Succeeded or Failed. Only then does it reveal whether it has stopped the pod itself, and why."""
     terminated_at: datetime | None = None
     """Latest transition of its conditions."""
     running_since: datetime | None = None
@@ -186,6 +188,7 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
     state = container.get("state") or {}
     # The kubelet updates the pod's phase a moment after the states of its containers, which never start again.
     all_terminated = bool(containers) and all("terminated" in (item.get("state") or {}) for item in containers)
+    has_final_phase = status.get("phase") in {"Succeeded", "Failed"}
     disruption = conditions.get("DisruptionTarget", {})
     transitions = (_parse_time(condition.get("lastTransitionTime")) for condition in conditions.values())
     return JobPod(
@@ -194,7 +197,8 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         index=index,
         attempt=attempt,
         created_at=parse_time(metadata["creationTimestamp"]),
-        terminated=all_terminated or status.get("phase") in {"Succeeded", "Failed"},
+        terminated=all_terminated or has_final_phase,
+        has_final_phase=has_final_phase,
         terminated_at=max((time for time in transitions if time), default=None),
         running_since=_parse_time((state.get("running") or {}).get("startedAt")),
         exit=_parse_exit(state.get("terminated"), Role(role)),

@@ -17,7 +17,7 @@ from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, E
 from fedcore.spec.status import REFUSED
 from fedcore_operator.api.conditions import ConditionType, Reason
 from fedcore_operator.controller.admission import ApiStatus, dry_run_result
-from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS
+from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS, OWN_LIMITS
 from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS
 from support.fedjob_objects import NOW, VALID, ago, ended, event, job, last_exit, later, pod, running, snapshot, unschedulable, up, waiting
 
@@ -102,7 +102,7 @@ def test_every_verdict_of_a_dry_run_has_words(code):
 OTHERS = ["Init:Error", "Init:OOMKilled", "UnexpectedAdmissionError", "OOMKilled", "Error", "Deleted", "Failed"]
 
 
-@pytest.mark.parametrize("word", [*ExitReason, *sorted(DISRUPTION_REASONS), *OTHERS])
+@pytest.mark.parametrize("word", [*ExitReason, *sorted(DISRUPTION_REASONS), *OWN_LIMITS, *OTHERS])
 def test_every_end_of_an_attempt_has_words(word):
     entries = [{"index": 2, "attempt": 2, "restarts": 1, "lastExit": last_exit(word, 1, "so it was")}]
     text = told(running(workers={"restarts": 1}, workerIndexes=entries))

@@ -62,6 +62,54 @@ def test_cause(pod, cause, reason):
     assert (end.cause, end.exit.reason) == (cause, reason)
 
 
+EMPTY_DIR = 'Usage of EmptyDir volume "tmp" exceeds the limit "5Mi". '
+
+
+@pytest.mark.parametrize("container", [make_exit(0, "left"), make_exit(2), make_exit(137), None], ids=["left", "2", "killed", "never ran"])
+@pytest.mark.parametrize(
+    ("pod_reason", "message", "reason"),
+    [
+        ("Evicted", EMPTY_DIR, "EmptyDirLimitExceeded"),
+        ("Evicted", "Pod ephemeral local storage usage exceeds the total limit of containers 1Gi. ", "StorageLimitExceeded"),
+        ("Evicted", 'Container worker exceeded its local ephemeral storage limit "1Gi". ', "StorageLimitExceeded"),
+        ("DeadlineExceeded", "Pod was active on the node longer than the specified deadline", "DeadlineExceeded"),
+    ],
+)
+def test_exceeding_a_limit_of_its_own_is_a_failure(container, pod_reason, message, reason):
+    end = attempt_end(make_pod(0, exit=container, terminated=True, reason=pod_reason, message=message), NOW)
+    assert (end.cause, end.exit.reason, end.exit.message, end.exit.exit_code) == (Cause.FAILED, reason, message, None)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "The node was low on resource: ephemeral-storage. Container worker was using 9Gi, request is 0, has larger consumption of it. ",
+        "Pod was rejected: The node had condition: [DiskPressure]. ",
+    ],
+)
+def test_the_pressure_of_a_node_is_a_disruption(message):
+    assert attempt_end(make_pod(0, exit=137, reason="Evicted", message=message), NOW).cause is Cause.DISRUPTED
+
+
+def test_a_worker_that_has_finished_is_not_restarted_for_its_limit():
+    assert attempt_end(make_pod(0, exit=make_exit(0, "stopped"), reason="Evicted", message=EMPTY_DIR), NOW).cause is Cause.FINISHED
+
+
+@pytest.mark.parametrize(
+    ("container", "fields", "expected"),
+    [
+        pytest.param(make_exit(0, "left"), {}, False, id="asked to leave"),
+        pytest.param(make_exit(137), {}, False, id="killed"),
+        pytest.param(make_exit(137, at=ago(15)), {}, True, id="a sidecar keeps the pod running"),
+        pytest.param(make_exit(137), {"deletion_deadline": later(5)}, True, id="deleted"),
+        pytest.param(make_exit(1), {}, True, id="crashed"),
+        pytest.param(make_exit(0, "stopped"), {}, True, id="finished"),
+    ],
+)
+def test_a_container_that_was_stopped_waits_for_the_kubelet_to_say_why(container, fields, expected):
+    assert has_ended(make_pod(0, exit=container, has_final_phase=False, **fields), NOW) is expected
+
+
 def test_the_last_words_of_an_init_container():
     end = attempt_end(make_pod(0, terminated=True, init_exit=FETCH), NOW)
     assert end.exit.message.startswith("init container fetch ended with exit code 2: xxx")

@@ -57,6 +57,11 @@ def test_a_running_pod():
     assert (pod.exit, pod.pending, pod.deletion_deadline, pod.disruption, pod.job_input) == (None, None, None, None, "{}")
 
 
+@pytest.mark.parametrize(("phase", "expected"), [("Running", False), ("Succeeded", True), ("Failed", True)])
+def test_the_final_phase_may_follow_the_end_of_the_container(phase, expected):
+    assert parse_pod(raw_pod(status={"phase": phase, **container(terminated(0))}), UID).has_final_phase is expected
+
+
 def test_a_pod_has_terminated_when_all_of_its_containers_have():
     """The phase follows a moment later. In between, the pod must not look active, or it would be deleted with its log."""
     alone = {"phase": "Running", "containerStatuses": [{"name": "worker", "state": terminated()}]}
