@@ -1053,6 +1053,10 @@ spec:
                 description: Summary of the state. The conditions give the reasons.
                 type: string
                 enum: ['', Pending, Suspended, Starting, Running, Degraded, Succeeded, Failed]
+              lastHeartbeatTime:
+                description: Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec.
+                type: string
+                format: date-time
               startTime:
                 description: Time at which the job was started, or last resumed or continued.
                 type: string
@@ -1284,7 +1288,7 @@ spec:
                     type: integer
                     minimum: 0
                   present:
-                    description: Number of workers that are ready or finished.
+                    description: Number of workers that are ready or finished, or that the coordinator counts towards its quorum.
                     type: integer
                     minimum: 0
                   lostSince:

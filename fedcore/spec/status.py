@@ -21,6 +21,8 @@ WORKER_EXIT_CHARS = 160
 MISSING_CHARS = 512
 UNDELIVERED_SITES = 32
 """Maximum number of sites that are listed as lacking the final model."""
+HEARTBEAT_SECONDS = 30
+"""Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status written more often anyway."""
 REFUSED = "the API server refused it: "
 """In the message of ``QuorumMet``, before the answer of the API server about a worker's pod."""
 
@@ -159,7 +161,7 @@ class QuorumStatus(StatusModel):
     required: Count = 0
     """Number of updates that a round needs."""
     present: Count = 0
-    """Number of workers that are ready or finished."""
+    """Number of workers that are ready or finished, or that the coordinator counts towards its quorum."""
     lost_since: Time | None = None
     """Time since which there have been too few workers."""
 
@@ -325,6 +327,8 @@ class Status(StatusModel):
     """Generation of the job that the status is based on."""
     phase: Literal["", "Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
     """Summary of the state. The conditions give the reasons."""
+    last_heartbeat_time: Time | None = None
+    """Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec."""
     start_time: Time | None = None
     """Time at which the job was started, or last resumed or continued."""
     quorum_first_met_time: Time | None = None

@@ -10,6 +10,7 @@ from images.build import CHART_VALUES
 from tests.cluster.commands import wait_until
 from tests.cluster.images import reference
 from tests.cluster.kubernetes import Kubernetes
+from tests.e2e.history import StatusChecker, checked_statuses
 
 CHART = Path(__file__).parents[2] / "charts/fedcore"
 
@@ -21,6 +22,7 @@ class Installed:
     cluster: Kubernetes
     namespace: str
     release: str
+    statuses: StatusChecker
 
     def kill(self):
         """Take the operator's pod away at once; its Deployment makes another."""
@@ -100,6 +102,16 @@ def operator(cluster, operator_image, coordinator_image, numpy_worker_image):
         ]
         cluster.helm("install", "fedcore", CHART, f"--namespace={namespace}", "--take-ownership", "--wait", "--timeout=180s", *values)
         try:
-            yield Installed(cluster, namespace, "fedcore")
+            with checked_statuses(cluster) as statuses:
+                yield Installed(cluster, namespace, "fedcore", statuses)
         finally:
             cluster.helm("uninstall", "fedcore", f"--namespace={namespace}", "--wait", "--timeout=180s")
+
+
+@pytest.fixture(autouse=True)
+def _check_statuses(request):
+    """Fail the test during which the operator wrote a status that breaks an invariant."""
+    operator = request.getfixturevalue("operator") if "operator" in request.fixturenames else None
+    yield
+    if operator is not None:
+        operator.statuses.check()

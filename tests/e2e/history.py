@@ -7,16 +7,18 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any
 
 from fedcore.spec import Status
+from support.status_invariants import check_status
 from tests.cluster.errors import ClusterError
 from tests.cluster.kubernetes import Kubernetes, Manifest
 
 PODS = "/api/v1/namespaces/{}/pods"
 JOBS = "/apis/fedcore.dev/v1alpha1/namespaces/{}/federatedjobs"
-ENDS = ("Complete", "Failed")
+ALL_JOBS = "/apis/fedcore.dev/v1alpha1/federatedjobs"
+_WATCH_SECONDS = 86_400
+"""Without a limit of its own, a watch ends after 30 to 60 minutes."""
 
 
 @dataclass(frozen=True)
@@ -69,12 +71,9 @@ class History:
         return self.first(pod, is_ready)
 
     def check(self, job: str) -> None:
-        """Check what must hold over every history of a job, whatever happened to it."""
+        """Check what must hold for the pods of a job, whatever happened to it. `StatusChecker` checks its statuses."""
         self._check_pods(job)
-        statuses = self.statuses(job)
-        assert statuses, "nothing was told"
-        for before, after in pairwise(statuses):
-            _check_step(before, after)
+        assert self.statuses(job), "nothing was told"
 
     def _check_pods(self, job: str) -> None:
         made = self.made(job)
@@ -93,26 +92,34 @@ def is_ready(pod: Manifest) -> bool:
     return any(one["type"] == "Ready" and one["status"] == "True" for one in pod["status"].get("conditions", []))
 
 
-def _check_step(before: Status, after: Status) -> None:
-    for one in before.conditions:
-        if one.type in ENDS and one.status == "True":
-            assert one in after.conditions, f"{one.type} did not stay as it was: {after.conditions}"
-    for count in (
-        lambda status: status.attempt_base,
-        lambda status: status.restarts,
-        lambda status: status.workers.restarts,
-        lambda status: status.workers.disruptions,
-        lambda status: status.coordinator.attempt,
-        lambda status: status.coordinator.restarts,
-        lambda status: status.coordinator.disruptions,
-    ):
-        assert count(after) >= count(before), f"a counter fell: {before} then {after}"
-    entries = {one.index: one for one in after.worker_indexes}
-    for old in before.worker_indexes:
-        new = entries[old.index]
-        assert (new.attempt, new.restarts, new.disruptions) >= (old.attempt, 0, 0)
-        assert new.restarts >= old.restarts
-        assert new.disruptions >= old.disruptions
+@dataclass
+class StatusChecker:
+    """Checks the invariants of every status of every job, and of every step from one to the next."""
+
+    told: list[Told] = field(default_factory=list)
+    last: dict[str, Status] = field(default_factory=dict)
+    """By the job's uid."""
+
+    def check(self) -> None:
+        """Check the statuses since the last call."""
+        steps = []
+        while self.told:
+            job = self.told.pop(0).thing
+            uid, status = job["metadata"]["uid"], Status.model_validate(job.get("status") or {})
+            steps.append((status, self.last.get(uid)))
+            self.last[uid] = status
+        for status, before in steps:
+            check_status(status, before)
+
+
+@contextmanager
+def checked_statuses(cluster: Kubernetes) -> Iterator[StatusChecker]:
+    """Watch the jobs of all namespaces from now on, and check their statuses at the end of the block."""
+    checker = StatusChecker()
+    cluster.kubectl("wait", "--for=condition=Established", "crd/federatedjobs.fedcore.dev", "--timeout=180s")
+    with _watch(cluster, ALL_JOBS, checker.told):
+        yield checker
+    checker.check()
 
 
 @contextmanager
@@ -126,7 +133,7 @@ def recorded(cluster: Kubernetes, namespace: str) -> Iterator[History]:
 @contextmanager
 def _watch(cluster: Kubernetes, path: str, into: list[Told]) -> Iterator[None]:
     version = json.loads(cluster.kubectl("get", "--raw", path))["metadata"]["resourceVersion"]
-    arguments = [cluster.kubectl_program, "get", "--raw", f"{path}?watch=1&resourceVersion={version}"]
+    arguments = [cluster.kubectl_program, "get", "--raw", f"{path}?watch=1&resourceVersion={version}&timeoutSeconds={_WATCH_SECONDS}"]
     process = subprocess.Popen(arguments, stdout=subprocess.PIPE, env=cluster.environment())
     failures: list[Any] = []
 

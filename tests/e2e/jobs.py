@@ -7,6 +7,7 @@ from typing import Any
 
 from fedcore.protocol.progress import Progress
 from fedcore.spec import Status
+from support.status_invariants import check_status
 from tests.cluster.commands import PATIENCE, wait_until
 from tests.cluster.errors import ClusterError
 from tests.cluster.kubernetes import Kubernetes, Manifest
@@ -30,8 +31,10 @@ class Job:
     name: str
 
     def status(self) -> Status:
-        """What the operator says of it."""
-        return Status.model_validate(self.get("fj", self.name).get("status") or {})
+        """What the operator says of it, which must not contradict itself."""
+        status = Status.model_validate(self.get("fj", self.name).get("status") or {})
+        check_status(status)
+        return status
 
     def get(self, *arguments: str) -> Any:
         """``kubectl get`` in its namespace."""

@@ -22,6 +22,7 @@ from support.operator_objects import DEFAULT_PROFILE
 from tests.cluster.commands import wait_until
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.cluster.places import REPOSITORY
+from tests.e2e.history import checked_statuses
 
 CHART = REPOSITORY / "charts/fedcore"
 RELEASE = "fedcore"
@@ -136,12 +137,13 @@ class Operator:
 
 @contextmanager
 def site(cluster: Kubernetes, folder: Path, namespace: str) -> Iterator[Site]:
-    """Install the chart without a pod into a namespace that is there."""
+    """Install the chart without a pod into a namespace that is there. Every status that is written meanwhile is checked."""
     cluster.helm("install", RELEASE, CHART, f"--namespace={namespace}", "--take-ownership", "--set=replicas=0")
     try:
         _credentials(folder / "ca")
         _kubeconfig(cluster, namespace, folder / "kubeconfig")
-        yield Site(cluster, namespace, folder)
+        with checked_statuses(cluster):
+            yield Site(cluster, namespace, folder)
     finally:
         cluster.helm("uninstall", RELEASE, f"--namespace={namespace}")
 

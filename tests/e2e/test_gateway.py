@@ -21,6 +21,7 @@ from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import STUDY, SYSTEM, Gateway
+from tests.e2e.history import checked_statuses
 from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
@@ -81,8 +82,9 @@ def outside(cluster, tmp_path_factory):
     made = Outside(Gateway(cluster), tmp_path_factory.mktemp("outside"))
     for name in SITES:
         made.gateway.admit(name, made.folder)
-    yield made
-    made.stop()
+    with checked_statuses(cluster):
+        yield made
+        made.stop()
 
 
 def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", **quorum):

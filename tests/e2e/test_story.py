@@ -25,6 +25,7 @@ from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import image_values
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import STUDY, Gateway
+from tests.e2e.history import checked_statuses
 from tests.e2e.jobs import Job, apply_job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.torch]
@@ -182,6 +183,7 @@ def test_three_organisations_train_one_model(tmp_path):
     with ExitStack() as stack:
         organiser = stack.enter_context(own_cluster(1, torch=True))
         gateway = Gateway(organiser)
+        stack.enter_context(checked_statuses(organiser))
         for name in SITES:
             (tmp_path / name).mkdir()
             gateway.admit(name, tmp_path / name)

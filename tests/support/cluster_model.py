@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from dataclasses import replace as with_fields
 from datetime import UTC, datetime, timedelta
 
-from fedcore.protocol.reasons import EndReason
 from fedcore.spec import API_VERSION, Status
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
@@ -27,6 +26,7 @@ from fedcore_operator.controller.reconcile import reconcile
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secret
 from support.operator_objects import SETTINGS, make_progress
+from support.status_invariants import check_status
 
 START = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
 
@@ -111,30 +111,15 @@ class Cluster:
 
     @staticmethod
     def _check_transition(before, after):
+        check_status(after, before)
         if after.continuation != before.continuation:
             assert is_finished(before)
             assert after.coordinator.attempt > before.coordinator.attempt
             assert after.attempt_base > max([before.attempt_base, *(entry.attempt for entry in before.worker_indexes)])
             return
-        if is_finished(before):
-            if after.observed_generation == before.observed_generation:
-                delivery = {} if before.delivery is None else {"delivery": after.delivery, "coordinator": after.coordinator}
-                assert after == before.model_copy(update=delivery), "only a change of its spec and deliveries are noted after the end"
-            assert (after.result, after.completion_time, after.phase) == (before.result, before.completion_time, before.phase)
-        assert after.coordinator.attempt >= before.coordinator.attempt
-        assert after.coordinator.restarts >= before.coordinator.restarts
-        assert after.coordinator.disruptions >= before.coordinator.disruptions
-        assert after.attempt_base >= before.attempt_base
-        entries = {entry.index: entry for entry in after.worker_indexes}
-        for old in before.worker_indexes:
-            new = entries[old.index]
-            assert new.attempt >= old.attempt
-            assert new.restarts >= old.restarts
-            assert new.disruptions >= old.disruptions
-        for condition in after.conditions:
-            if condition.type == "Failed":
-                assert condition.reason in set(EndReason)
-                assert condition.message
+        if is_finished(before) and after.observed_generation == before.observed_generation:
+            delivery = {} if before.delivery is None else {"delivery": after.delivery, "coordinator": after.coordinator}
+            assert after == before.model_copy(update=delivery), "only a change of its spec and deliveries are noted after the end"
 
     def create_pod(self, manifest):
         name = manifest["metadata"]["name"]
@@ -266,6 +251,7 @@ class Operator:
         self.create_failures = {}
         self.poll = None
         self.requeue_at = None
+        self.events = []
         self._stale_pods = None
         """Pods as last seen, while watch events are delayed."""
 
@@ -323,6 +309,7 @@ class Operator:
                 writes = self._count_write(writes, kill_after)
             if self._execute(action, job):
                 writes = self._count_write(writes, kill_after)
+        self.events += decision.events
         only_changes_matter = is_finished(decision.status) or cluster.job["spec"].get("suspend") or isinstance(job, RejectedJob)
         assert only_changes_matter or (decision.requeue_at is not None and decision.requeue_at > cluster.now)
         return writes

@@ -24,7 +24,7 @@ from fedcore.reporting.views.explanations import (
     span,
     startup_limit,
 )
-from fedcore.spec.status import REFUSED
+from fedcore.spec.status import HEARTBEAT_SECONDS, REFUSED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -175,13 +175,18 @@ def _times(number: int) -> str:
 
 
 _LOOKED_AT_SECONDS = 30
-_SILENT_SECONDS = 60
+_SILENT_SECONDS = 2 * HEARTBEAT_SECONDS
+"""After this time, a coordinator or an operator counts as silent. It allows for a change of the operator's leader."""
+_CHECK_OPERATOR = (
+    "check whether the operator runs: `kubectl get pods -A -l app.kubernetes.io/component=operator`; it may be limited to other namespaces"
+)
 
 
 def explain(snapshot: Snapshot, now: datetime) -> str:
     """Return a paragraph about the state of the job, and one about what to do, if there is anything to do."""
     text = Sentences()
-    for part in (_standing(snapshot, now), _awaited(snapshot), waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
+    state = (_operator(snapshot, now), _standing(snapshot, now), _awaited(snapshot))
+    for part in (*state, waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
         for sentence, *todo in part:
             text.add(sentence, *todo)
     namespace = f"-n {snapshot.namespace}"
@@ -204,6 +209,24 @@ def _again(snapshot: Snapshot) -> str:
     )
 
 
+def _operator(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
+    """Say if the status is out of date, because no operator has written it."""
+    if snapshot.deleting:
+        return
+    if silence := _operator_silence(snapshot, now):
+        sentence = f"No operator has updated the status for {span(silence)}, so it may be out of date, and no pods are created or replaced"
+        yield sentence, _CHECK_OPERATOR
+    elif 0 < snapshot.status.observed_generation < snapshot.generation:
+        yield "The operator has not processed the latest change of the job yet", f"if that lasts, {_CHECK_OPERATOR}"
+
+
+def _operator_silence(snapshot: Snapshot, now: datetime) -> float:
+    """Return the seconds since the operator's last heartbeat if it is overdue, and otherwise 0."""
+    last = snapshot.status.last_heartbeat_time
+    seconds = 0.0 if last is None else (now - last).total_seconds()
+    return seconds if seconds > _SILENT_SECONDS else 0.0
+
+
 def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     """Describe the overall state of the job."""
     job, status = f"Job {snapshot.name}", snapshot.status
@@ -214,16 +237,11 @@ def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         yield from _end(snapshot, now)
     elif accepted is None:
         since = (now - snapshot.created).total_seconds()
-        todo = (
-            "check whether the operator runs: `kubectl get pods -A -l app.kubernetes.io/component=operator`; it may be limited to other "
-            "namespaces"
-        )
-        yield f"{job} was applied {span(since)} ago, and the operator has not processed it yet", todo if since > _LOOKED_AT_SECONDS else ""
+        todo = _CHECK_OPERATOR if since > _LOOKED_AT_SECONDS else ""
+        yield f"{job} was applied {span(since)} ago, and the operator has not processed it yet", todo
     elif accepted.status != "True" and status.start_time is None:
         explanation = CONDITIONS.get(accepted.reason, _UNKNOWN)
         yield reasoned(f"{job} is not accepted", explanation, accepted.reason, accepted.message), explanation.do
-        if accepted.observed_generation != snapshot.generation:
-            yield ("The operator has not processed its latest change yet",)
     elif status.ending is not None:
         explanation = ENDS.get(status.ending.reason, _UNKNOWN)
         yield reasoned(f"{job} is being stopped", explanation, status.ending.reason, status.ending.message), explanation.do
@@ -287,7 +305,9 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     phase = {"Running": "is running", "Degraded": "is running without a quorum", "Starting": "is starting"}.get(
         status.phase, "has not started"
     )
-    present = f"{status.workers.ready} of {snapshot.replicas} workers are ready, {snapshot.required} are required"
+    present = (
+        f"{max(status.workers.ready, status.quorum.present)} of {snapshot.replicas} workers are ready, {snapshot.required} are required"
+    )
     if snapshot.evaluators:
         trainers = snapshot.replicas - snapshot.evaluators
         present = f"{status.quorum.present} of the {trainers} workers that train are ready, {snapshot.required} are required"
@@ -302,8 +322,9 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         metric = f", {progress.metric_display}" if progress.metric_display else ""
         metric += "" if progress.best is None else f" (best: {progress.best.value} in round {progress.best.round})"
         yield (f"Round {progress.round} of {snapshot.rounds} has {progress.accepted} of {snapshot.required} updates{metric}",)
-        if progress.observed_time is not None and (now - progress.observed_time).total_seconds() > _SILENT_SECONDS:
-            yield (f"The coordinator reported this {span((now - progress.observed_time).total_seconds())} ago and has been silent since",)
+        age = (now - (progress.observed_time or now)).total_seconds()
+        if age > _SILENT_SECONDS and not _operator_silence(snapshot, now):
+            yield (f"The coordinator reported this {span(age)} ago and has been silent since",)
         if progress.late:
             yield (f"{count(progress.late, 'update')} arrived late",)
     is_explained = quorum is not None and quorum.reason == "BelowQuorum" and (snapshot.pods or REFUSED in quorum.message)

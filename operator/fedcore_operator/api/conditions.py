@@ -71,6 +71,11 @@ def is_finished(status: Status) -> bool:
     return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
 
 
+def has_trained(status: Status) -> bool:
+    """Return whether the coordinator has reported a quorum since the job was started or resumed. Only then can the job lose one."""
+    return status.phase in {"Running", "Degraded"}
+
+
 def end_reason(status: Status) -> str:
     """Return why the job ended; empty if it has not."""
     ends = (condition(status, kind) for kind in (ConditionType.COMPLETE, ConditionType.FAILED))

@@ -47,19 +47,21 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
         reason=str(result.reason), rounds=result.rounds, metrics=metrics, best=best, artifact=result.artifact, sha256=result.sha256
     )
     status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
+    total = job.spec.rounds if isinstance(job, Job) else result.rounds
+    final: dict[str, Any] = {"round": result.rounds, "total_rounds": total, "display": f"{result.rounds}/{total}", "missing": ()}
+    progress = status.progress or ProgressStatus()
     if result.reason not in SUCCESSES:
+        if result.rounds > progress.round:  # rounds have closed since the last poll
+            status = status.model_copy(update={"progress": progress.model_copy(update=final)})
         return fail(status, job, result.reason, result.message, now)
     shown = metric_fields(metrics)
     message = result.message or ", ".join(filter(None, (f"{result.rounds} rounds", shown["metric_display"])))
-    total = job.spec.rounds if isinstance(job, Job) else result.rounds
-    final: dict[str, Any] = {"round": result.rounds, "total_rounds": total, "display": f"{result.rounds}/{total}"}
     if metrics:
         final |= shown | {"metrics_version": result.rounds}
     if best is not None:
         final["best"] = best
-    progress = (status.progress or ProgressStatus()).model_copy(update=final)
     delivery = DeliveryStatus(sites=result.undelivered, first_attempt=status.coordinator.attempt + 1) if result.undelivered else None
-    status = status.model_copy(update={"progress": progress, "delivery": delivery})
+    status = status.model_copy(update={"progress": progress.model_copy(update=final), "delivery": delivery})
     return _end(status, job, ConditionType.COMPLETE, result.reason, message, now)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import first_names
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, is_true
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, has_trained, is_finished, is_true
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ def _list_workers(entries: list[WorkerIndex]) -> str:
 
 def _quorum(before: Status, after: Status) -> Iterator[KubeEvent]:
     old, new = condition(before, ConditionType.QUORUM_MET), condition(after, ConditionType.QUORUM_MET)
-    if is_finished(after) or old is None or new is None or before.quorum_first_met_time is None:
+    if is_finished(after) or old is None or new is None or not has_trained(before):
         return
     if new.reason == Reason.BELOW_QUORUM and old.reason != Reason.BELOW_QUORUM:
         yield KubeEvent("Warning", "BelowQuorum", new.message)

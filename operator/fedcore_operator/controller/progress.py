@@ -64,8 +64,17 @@ def run_has_ended(status: Status, observed: Observation, now: datetime) -> bool:
 
 
 def set_progress(status: Status, _job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the last poll, unless the progress in it is less than `_WRITE_INTERVAL` older."""
-    return _set_progress(status, observed, now, _WRITE_INTERVAL)
+    """Return the status with the last poll, unless the progress in it is less than `_WRITE_INTERVAL` older.
+
+    The first round and a change of the registered workers do not wait, since the conditions show them at once.
+    """
+    poll, old = observed.poll, status.progress
+    is_news = poll is not None and old is not None and _is_news(poll.progress, old)
+    return _set_progress(status, observed, now, timedelta(0) if is_news else _WRITE_INTERVAL)
+
+
+def _is_news(new: Progress, old: ProgressStatus) -> bool:
+    return old.round == 0 < new.round or old.registered != _limit_count(new.registered)
 
 
 def set_final_progress(status: Status, observed: Observation, now: datetime) -> Status:

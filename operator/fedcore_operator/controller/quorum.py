@@ -76,6 +76,8 @@ def set_quorum(status: Status, job: Job, observed: Observation, now: datetime) -
         present = sum(_count(status, job, observed, now, job.spec.workers.trainers)[1:])
     poll = fresh_poll(status, observed, now)
     coordinator_has_quorum = poll is not None and _has_quorum(poll.progress)
+    if poll is not None and coordinator_has_quorum:  # a pod's readiness follows its worker's registration by up to a probe's period
+        present = max(present, min(poll.progress.registered, job.spec.workers.trainers))
     status = _set_quorum_met(status, job, observed, present, needed, now)
     first_met = status.quorum_first_met_time or (now if present >= needed or coordinator_has_quorum else None)
     is_lost = first_met is not None and present < needed and not coordinator_has_quorum
@@ -84,31 +86,40 @@ def set_quorum(status: Status, job: Job, observed: Observation, now: datetime) -
 
 
 def _set_quorum_met(status: Status, job: Job, observed: Observation, present: int, needed: int, now: datetime) -> Status:
-    if run_has_ended(status, observed, now) and condition(status, ConditionType.QUORUM_MET) is not None:
+    poll, old = fresh_poll(status, observed, now), condition(status, ConditionType.QUORUM_MET)
+    was_met = old is not None and old.reason == Reason.ENOUGH
+    has_failed = poll is not None and poll.progress.phase == Phase.FAILED
+    if old is not None and (has_failed or (was_met and run_has_ended(status, observed, now))):
         return status  # keep the state at the end of the run while the workers leave
-    poll = fresh_poll(status, observed, now)
-    details = [f"{present} of {job.spec.workers.trainers} workers are ready, {needed} are required"]
-    progress = status.progress  # not the poll, which is newer: the message should not change more often than the progress
-    if poll is not None and progress is not None:
-        details.append(f"round {progress.display} has {progress.accepted} updates, {progress.registered} workers are registered")
-    pending = pending_workers(status, job, observed)
-    if pending:
-        details.append(pending)
-    state: State
-    if poll is not None:
-        state, reason = ("True", Reason.ENOUGH) if _has_quorum(poll.progress) else ("False", Reason.BELOW_QUORUM)
-    elif _was_polled_recently(status, now):
+    if poll is None and _was_polled_recently(status, now):
         return status  # the operator has just restarted; the condition is still current
-    elif present < needed:
+    details = [f"{present} of {job.spec.workers.trainers} workers are ready, {needed} are required"]
+    state: State
+    if poll is not None and _is_met(poll.progress, was_met=was_met):
+        state, reason = "True", Reason.ENOUGH
+        if present < needed:  # workers are leaving after the last round, or have yet to find a new coordinator
+            details = ["the coordinator reports a quorum"]
+    elif poll is not None or present < needed:
         state, reason = "False", Reason.BELOW_QUORUM
     else:
         state, reason = "Unknown", Reason.COORDINATOR_UNREACHABLE
         details.append("the coordinator does not answer the operator")
-    return set_condition(status, ConditionType.QUORUM_MET, state, reason, "; ".join(details), generation=job.generation, now=now)
+    progress = status.progress  # not the poll, which is newer: the message should not change more often than the progress
+    if poll is not None and progress is not None and progress.round:
+        details.append(f"round {progress.display} has {progress.accepted} updates, {progress.registered} workers are registered")
+    elif poll is not None:
+        details.append("the first round has not started")
+    message = "; ".join(filter(None, (*details, pending_workers(status, job, observed))))
+    return set_condition(status, ConditionType.QUORUM_MET, state, reason, message, generation=job.generation, now=now)
 
 
 def _has_quorum(progress: Progress) -> bool:
-    return progress.quorum_met and progress.phase != Phase.STARTING
+    return progress.phase == Phase.SUCCEEDED or (progress.quorum_met and progress.phase != Phase.STARTING)
+
+
+def _is_met(progress: Progress, *, was_met: bool) -> bool:
+    """Return whether the condition is true. A restarted coordinator assumes a quorum until its workers had time to return."""
+    return _has_quorum(progress) and (was_met or progress.registered >= progress.required or progress.phase == Phase.SUCCEEDED)
 
 
 def _was_polled_recently(status: Status, now: datetime) -> bool:

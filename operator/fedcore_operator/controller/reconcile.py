@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_true, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, has_trained, is_finished, is_true, set_condition
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.actions import DeleteJob, plan_actions
 from fedcore_operator.controller.admission import ignore_change, is_accepted, reject, set_accepted
@@ -22,6 +22,7 @@ from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, r
 from fedcore_operator.controller.delivery import next_delivery, plan_delivery, set_delivery
 from fedcore_operator.controller.events import continued_event, delivery_events, job_events, rejected_job_events
 from fedcore_operator.controller.exit_causes import LOST_AFTER
+from fedcore_operator.controller.heartbeat import next_heartbeat, set_heartbeat, without_heartbeat
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
 from fedcore_operator.controller.progress import set_progress
 from fedcore_operator.controller.quorum import count_workers, set_quorum
@@ -75,6 +76,7 @@ def reconcile(job: Job | RejectedJob, observed: Observation, settings: OperatorS
     status = status.model_copy(
         update={"observed_generation": job.generation, "observed_resume_count": job.spec.resume_count, "phase": phase(status)}
     )
+    status = set_heartbeat(status, job, now)
     events = job_events(job, before, status)
     if not is_finished(status):
         return Decision(
@@ -124,7 +126,7 @@ def _reconcile_rejected(job: RejectedJob, observed: Observation, now: datetime) 
     status = ignore_change(job.status, job, now) if is_finished(job.status) else apply_result(reject(job, now), job, observed, now)
     if is_finished(status) and not is_finished(job.status):
         status = status.model_copy(update={"phase": phase(status)})
-    return Decision(status, events=rejected_job_events(job.status, status))
+    return Decision(without_heartbeat(status), events=rejected_job_events(job.status, status))
 
 
 def _next_status(status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Status:
@@ -153,18 +155,18 @@ def _inactive_status(status: Status, job: Job, observed: Observation, now: datet
 
 
 def phase(status: Status) -> Literal["Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed"]:
-    """Return the phase for this status. It is for display only; no decision depends on it."""
+    """Return the phase for this status, which still has the previous one. It is for display only; no action depends on it."""
     if is_true(status, ConditionType.FAILED):
         return "Failed"
     if is_true(status, ConditionType.COMPLETE):
         return "Succeeded"
     if is_true(status, ConditionType.SUSPENDED):
         return "Suspended"
-    if status.start_time is None or not (status.coordinator.started or status.workers.started):
-        return "Pending"
-    if status.quorum_first_met_time is None:
-        return "Starting"
-    return "Running" if is_true(status, ConditionType.QUORUM_MET) else "Degraded"
+    if is_true(status, ConditionType.QUORUM_MET):
+        return "Running"
+    if has_trained(status):
+        return "Degraded"
+    return "Starting" if status.start_time is not None and (status.coordinator.started or status.workers.started) else "Pending"
 
 
 def requeue_at(status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> datetime | None:
@@ -172,11 +174,11 @@ def requeue_at(status: Status, job: Job, observed: Observation, settings: Operat
     if job.spec.suspend and all(pod.terminated for pod in observed.pods.all):
         return None
     if not is_active(status, job):
-        return now + _INACTIVE_INTERVAL
+        return next_heartbeat(status) or now + _INACTIVE_INTERVAL
     # Without pods there is nothing to poll until the API server accepts what it refused. The extra second allows for its response.
     is_refused = bool(observed.create_failures) and not observed.pods.all
     interval = CREATE_RETRY + timedelta(seconds=1) if is_refused else timedelta(seconds=settings.progress_poll_seconds)
-    times = [now + interval, *deadlines(status, job), *([] if job.sites_until is None else [job.sites_until])]
+    times = [now + interval, *deadlines(status, job), *filter(None, (job.sites_until, next_heartbeat(status)))]
     times += [pod.deletion_deadline + LOST_AFTER for pod in observed.pods.all if pod.deletion_deadline is not None]
     times.append(earliest_start(None, status.coordinator.attempt, status.coordinator.not_before, observed, now))
     attempts = worker_attempts(status)

@@ -36,8 +36,9 @@ def events(before, after, changes=None):
         pytest.param(running_status(), worker(restarts=1), ["WorkerRestarted"], id="worker restarted"),
         pytest.param(running_status(), worker(disruptions=1), ["WorkerDisrupted"], id="worker disrupted"),
         pytest.param(running_status(), worker(gaveUp=True), ["WorkerGaveUp"], id="worker given up"),
-        pytest.param(running_status(ENOUGH), running_status(BELOW_QUORUM), ["BelowQuorum"], id="quorum lost"),
-        pytest.param(running_status(BELOW_QUORUM), running_status(ENOUGH), ["QuorumRegained"], id="quorum regained"),
+        pytest.param(running_status(ENOUGH, phase="Running"), running_status(BELOW_QUORUM), ["BelowQuorum"], id="quorum lost"),
+        pytest.param(running_status(BELOW_QUORUM, phase="Degraded"), running_status(ENOUGH), ["QuorumRegained"], id="quorum regained"),
+        pytest.param(running_status(BELOW_QUORUM, phase="Starting"), running_status(ENOUGH), [], id="first quorum"),
         pytest.param(
             running_status(quorumFirstMetTime=None), running_status(BELOW_QUORUM, quorumFirstMetTime=None), [], id="no quorum yet"
         ),

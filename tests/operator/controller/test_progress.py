@@ -42,13 +42,19 @@ def test_the_main_metric_its_best_round_and_the_metrics_of_training():
     assert [(one.name, one.value) for one in progress.train_metrics] == [("loss", "2"), ("f1", "0.25")]
 
 
+def written(age, **progress):
+    return {"progress": {"observedTime": ago(age), "round": 6, "registered": 4, **progress}}
+
+
 @pytest.mark.parametrize(
     ("age", "fields", "is_written"),
     [
         pytest.param(0, {}, True, id="first"),
         pytest.param(31, {}, False, id="too old"),
-        pytest.param(0, {"progress": {"observedTime": ago(9)}}, False, id="nine seconds after the last"),
-        pytest.param(0, {"progress": {"observedTime": ago(10)}}, True, id="ten seconds after the last"),
+        pytest.param(0, written(9), False, id="nine seconds after the last"),
+        pytest.param(0, written(1, round=0), True, id="the first round"),
+        pytest.param(0, written(1, registered=3), True, id="another worker"),
+        pytest.param(0, written(10), True, id="ten seconds after the last"),
         pytest.param(0, {"coordinator": {"attempt": 2}}, False, id="of another attempt"),
     ],
 )

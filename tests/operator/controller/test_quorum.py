@@ -76,7 +76,7 @@ def test_quorum_met(pods, poll, state, reason):
 
 
 def test_message():
-    status = running_status(progress={"display": "7/20", "accepted": 2, "registered": 4})
+    status = running_status(progress={"round": 7, "display": "7/20", "accepted": 2, "registered": 4})
     assert condition(after(all_pods(), status, poll=make_poll()), "QuorumMet").message == (
         "4 of 4 workers are ready, 3 are required; round 7/20 has 2 updates, 4 workers are registered"
     )
@@ -88,7 +88,7 @@ def test_message():
 def test_the_quorum_stays_met_while_workers_leave_after_the_run():
     ended = make_poll(quorum_met=False, phase="Succeeded")
     assert condition(after(TOO_FEW, running_status(("QuorumMet", "True", "Enough")), poll=ended), "QuorumMet").status == "True"
-    assert condition(after(TOO_FEW, poll=ended), "QuorumMet").status == "False", "not known before"
+    assert condition(after(TOO_FEW, poll=ended), "QuorumMet").status == "True", "no run succeeds without one"
 
 
 @pytest.mark.parametrize(("age", "state"), [(25, "True"), (35, "Unknown")])

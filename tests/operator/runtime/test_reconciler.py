@@ -28,6 +28,7 @@ from fedcore_operator.runtime.reconciler import Reconciler
 from fedcore_operator.runtime.work_queue import WorkQueue
 from support.cluster_model import Cluster
 from support.operator_objects import SETTINGS
+from support.status_invariants import check_status
 
 CREDENTIALS = OperatorCredentials(authority("a", now=datetime.now(UTC), valid=timedelta(days=3650)), b"k" * 32)
 KEY = JobKey("ns", "mnist")
@@ -91,6 +92,7 @@ class MemoryApi:
         if response is not None:
             return response
         assert job.resource_version == self.job["metadata"]["resourceVersion"]
+        check_status(status, job.status)
         self.job["status"] = status.to_api()
         self.job["metadata"]["resourceVersion"] = str(int(job.resource_version) + 1)
         return ApiResponse(200, copy.deepcopy(self.job))
@@ -307,7 +309,7 @@ def test_a_job_that_fails_again_has_a_second_event_and_the_same_claim(api):
 def test_a_job_whose_claim_was_deleted_does_not_start_over(api):
     fail_job(api)
     del api.objects["PersistentVolumeClaim", api.job["status"]["checkpointClaim"]]
-    api.job["status"]["progress"] = {"round": 1}
+    api.job["status"]["progress"] = {"round": 1, "totalRounds": 2, "display": "1/2"}
     api.job["spec"]["resumeCount"] = api.job["metadata"]["generation"] = 2
     reconcile(api, times=2)
     assert (api.accepted.reason, api.job["status"]["phase"]) == ("CannotContinue", "Failed")
