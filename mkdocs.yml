@@ -80,6 +80,8 @@ nav:
       - FedCoreCoordinatorDown: runbooks/FedCoreCoordinatorDown.md
       - FedCoreOperatorDown: runbooks/FedCoreOperatorDown.md
       - FedCoreJobFailed: runbooks/FedCoreJobFailed.md
+      - FedCoreJobRefused: runbooks/FedCoreJobRefused.md
+      - FedCoreRepeatedDisruptions: runbooks/FedCoreRepeatedDisruptions.md
       - FedCoreRoundStalled: runbooks/FedCoreRoundStalled.md
       - FedCoreQuorumAtRisk: runbooks/FedCoreQuorumAtRisk.md
       - FedCoreWorkerLost: runbooks/FedCoreWorkerLost.md

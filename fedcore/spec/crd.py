@@ -138,7 +138,10 @@ JOBS, SITES = "federatedjobs", "federatedsites"
 def definition(plural: str = JOBS) -> dict[str, Any]:
     """Return the CRD of the FederatedJob, or of the FederatedSite, as a manifest."""
     if plural == JOBS:
-        return _definition(KIND, plural, "fj", _JOB_COLUMNS, {"scale": _SCALE}, _schema(FederatedJob, Spec, Status))
+        schema = _schema(FederatedJob, Spec, Status)
+        # Helm and Flux consider an object without observedGeneration ready, and would not wait for the operator's verdict.
+        schema["properties"]["status"]["default"] = {"observedGeneration": 0}
+        return _definition(KIND, plural, "fj", _JOB_COLUMNS, {"scale": _SCALE}, schema)
     return _definition(SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, _schema(FederatedSite, SiteSpec, SiteStatus))
 
 

@@ -47,7 +47,7 @@ class Condition(StatusModel):
     """A condition, as metav1.Condition."""
 
     type: Annotated[str, Field(max_length=316)]
-    """Accepted, Suspended, CoordinatorReady, QuorumMet, Complete or Failed."""
+    """Accepted, Stalled, Suspended, CoordinatorReady, QuorumMet, Complete or Failed."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""
     reason: Annotated[str, Field(min_length=1, max_length=1024)]
@@ -366,4 +366,4 @@ class Status(StatusModel):
     delivery: DeliveryStatus | None = None
     """Delivery of the final model to the sites that were away when the job succeeded. Unset if none was."""
     conditions: tuple[Condition, ...] = Field((), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]})
-    """Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed."""
+    """Accepted, Stalled (while the spec is refused), Suspended, CoordinatorReady, QuorumMet, Complete and Failed."""

@@ -329,6 +329,51 @@ tests:
       - {alertname: FedCoreJobFailed, eval_time: 64m, exp_alerts: *failed}
       - {alertname: FedCoreJobFailed, eval_time: 65m, exp_alerts: []}
 
+  - name: a job is refused until it is corrected; b only for a moment, and c has ended
+    interval: 1m
+    input_series:
+      - {series: 'fedcore_operator_job_stalled{namespace="lab",federatedjob="a",reason="JobForbidden"}', values: 1x9 stale}
+      - {series: 'fedcore_operator_job_stalled{namespace="lab",federatedjob="b",reason="PodForbidden"}', values: 1x3 stale}
+      - {series: 'fedcore_operator_job_stalled{namespace="lab",federatedjob="c",reason="CannotContinue"}', values: 1x12}
+      - {series: 'fedcore_operator_job_finished{namespace="lab",federatedjob="c",reason="Completed"}', values: 1x12}
+    alert_rule_test:
+      - {alertname: FedCoreJobRefused, eval_time: 4m, exp_alerts: []}
+      - alertname: FedCoreJobRefused
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {namespace: lab, federatedjob: a, reason: JobForbidden, severity: warning}
+            exp_annotations:
+              summary: Job lab/a is refused with JobForbidden
+              description: The operator has not accepted the job, or its latest change, for 5 minutes.
+              command: kubectl fedjob why a -n lab
+              runbook_url: docs/runbooks/FedCoreJobRefused.md
+      - {alertname: FedCoreJobRefused, eval_time: 10m, exp_alerts: []}
+
+  - name: the only worker of a job is disrupted five times; each pod of b only once, and c has ended
+    interval: 1m
+    input_series:
+      - {series: 'fedcore_operator_job_disruptions_total{namespace="lab",federatedjob="a",role="worker"}', values: 0x30 1+1x4 5x40}
+      - {series: 'fedcore_operator_job_disruptions_total{namespace="lab",federatedjob="a",role="coordinator"}', values: 0x75}
+      - {series: 'fedcore_operator_job_desired_workers{namespace="lab",federatedjob="a"}', values: 1x75}
+      - {series: 'fedcore_operator_job_disruptions_total{namespace="lab",federatedjob="b",role="worker"}', values: 0x30 20x44}
+      - {series: 'fedcore_operator_job_disruptions_total{namespace="lab",federatedjob="b",role="coordinator"}', values: 0x30 1x44}
+      - {series: 'fedcore_operator_job_desired_workers{namespace="lab",federatedjob="b"}', values: 20x75}
+      - {series: 'fedcore_operator_job_disruptions_total{namespace="lab",federatedjob="c",role="worker"}', values: 0x30 9x44}
+      - {series: 'fedcore_operator_job_desired_workers{namespace="lab",federatedjob="c"}', values: 1x75}
+      - {series: 'fedcore_operator_job_finished{namespace="lab",federatedjob="c",reason="Completed"}', values: _x32 1x43}
+    alert_rule_test:
+      - {alertname: FedCoreRepeatedDisruptions, eval_time: 34m, exp_alerts: []}
+      - alertname: FedCoreRepeatedDisruptions
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {namespace: lab, federatedjob: a, severity: warning}
+            exp_annotations:
+              summary: Job lab/a keeps losing pods
+              description: About 5 of its pods were disrupted in the last 30 minutes. They are replaced without limit.
+              command: kubectl fedjob why a -n lab
+              runbook_url: docs/runbooks/FedCoreRepeatedDisruptions.md
+      - {alertname: FedCoreRepeatedDisruptions, eval_time: 62m, exp_alerts: []}
+
   - name: one failed reconcile in nine is too many, one in ten (two) is not
     interval: 1m
     input_series:

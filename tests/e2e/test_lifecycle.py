@@ -258,7 +258,7 @@ def test_two_releases_serve_their_own_namespaces_and_nothing_else(cluster, diges
         namespace: apply_job(cluster, namespace, "digits", {"rounds": 2, "workers": {"replicas": 2}}) for namespace in ("nobody", "y", "b")
     }
     assert [jobs[namespace].wait_end() for namespace in served.values()] == ["Completed", "Completed"]
-    assert "status" not in jobs["nobody"].get("fj", "digits")
+    assert jobs["nobody"].get("fj", "digits")["status"] == {"observedGeneration": 0}
     assert jobs["nobody"].get("pods")["items"] == []
 
     rights = {name: [place for place in jobs if allowed(cluster, f"system:serviceaccount:{name}-system:{name}", place)] for name in served}

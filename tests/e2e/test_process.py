@@ -16,6 +16,7 @@ from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
 from support.programs import program
+from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import NO_VOLUME, Job, apply_job
 from tests.e2e.kubelet import kubelet
@@ -202,14 +203,24 @@ def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
     job.kubectl("delete", "fj", "wrong")
 
 
-def test_helm_does_not_wait_for_a_job_that_has_ended(place, namespace, tmp_path):
+def test_helm_waits_for_the_verdict_on_a_job_and_not_for_its_end(place, namespace, tmp_path):
     manifest = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "charted"}}
-    spec = {"rounds": "{{ .Values.rounds }}", "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, "coordinator": NO_VOLUME}
+    spec = {"task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}, "coordinator": NO_VOLUME}
+    spec |= {name: f"{{{{ .Values.{name} }}}}" for name in ("rounds", "profile", "cleanPodPolicy")}
     (tmp_path / "templates").mkdir()
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: charted, version: 0.1.0}")
     (tmp_path / "templates/job.yaml").write_text(json.dumps({**manifest, "spec": spec}).replace('"{{', "{{").replace('}}"', "}}"))
-    release = ("charted", tmp_path, f"--namespace={namespace}", "--wait", "--timeout=60s")
+    (tmp_path / "values.yaml").write_text("{rounds: 1000, profile: default, cleanPodPolicy: Running}")
+    release = ("upgrade", "--install", "charted", tmp_path, f"--namespace={namespace}", "--wait", "--reset-values")
     job = Job(place.cluster, namespace, "charted")
+
+    def fails(setting):
+        """Helm does not give up on an object that has failed before its timeout."""
+        with pytest.raises(ClusterError, match="deadline exceeded"):
+            place.cluster.helm(*release, "--timeout=2s", f"--set={setting}")
+
+    def is_stalled(reason):
+        job.wait(reason, lambda _: job.condition("Stalled")[:2] == ("True", reason))
 
     async def end():
         async with kubelet(place.cluster) as nodes:
@@ -217,12 +228,16 @@ def test_helm_does_not_wait_for_a_job_that_has_ended(place, namespace, tmp_path)
             await nodes.end((namespace, "charted"))
             await asyncio.to_thread(job.wait_end)
 
+    fails("profile=unknown")  # before any operator has seen it
     with place.operator("charted") as operator:
         operator.wait_ready()
-        place.cluster.helm("install", *release, "--set=rounds=1000")
+        is_stalled("JobForbidden")
+        fails("profile=unknown")
+        place.cluster.helm(*release, "--timeout=180s")
         asyncio.run(end())
-        place.cluster.helm("upgrade", *release, "--set=rounds=1001")
-        assert job.condition("Accepted")[:2] == ("False", "CannotContinue")
+        place.cluster.helm(*release, "--timeout=180s", "--set=cleanPodPolicy=All")
+        fails("rounds=1001")
+        is_stalled("CannotContinue")
         place.cluster.helm("uninstall", "charted", f"--namespace={namespace}")
         assert operator.stop() == 0, operator.log()
 

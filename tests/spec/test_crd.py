@@ -104,9 +104,9 @@ def test_an_object_whose_fields_all_have_defaults_has_one():
     assert without == ["job.spec.task", "job.spec.workers.data[].volume"]  # each needs one of its fields
 
 
-def test_the_status_has_no_defaults_and_its_lists_are_atomic_but_conditions():
+def test_the_status_has_only_a_default_generation_and_its_lists_are_atomic_but_conditions():
     status = [(path, schema) for path, schema in FIELDS if path.startswith("job.status")]
-    assert [path for path, schema in status if "default" in schema] == []
+    assert {path: schema["default"] for path, schema in status if "default" in schema} == {"job.status": {"observedGeneration": 0}}
     assert {
         path: schema["x-kubernetes-list-type"]
         for path, schema in status

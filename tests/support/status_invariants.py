@@ -32,6 +32,12 @@ def a_failure_has_a_known_reason_and_a_message(status):
     return failed is None or (failed.reason in set(EndReason) and bool(failed.message))
 
 
+def a_job_is_stalled_exactly_while_it_is_refused(status):
+    accepted = condition(status, "Accepted")
+    is_refused = accepted is not None and accepted.status == "False" and accepted.reason != "Finished"
+    return (is_true(status, "Stalled"), _reason(status, "Stalled")) == ((True, accepted.reason) if is_refused else (False, None))
+
+
 def a_job_runs_exactly_while_it_has_a_quorum(status):
     return is_finished(status) or (status.phase == "Running") == is_true(status, "QuorumMet")
 
@@ -97,6 +103,7 @@ def counters_do_not_fall_until_the_job_is_continued(before, after):
 OF_A_STATUS = (
     the_end_is_in_conditions_phase_and_time_alike,
     a_failure_has_a_known_reason_and_a_message,
+    a_job_is_stalled_exactly_while_it_is_refused,
     a_job_runs_exactly_while_it_has_a_quorum,
     a_quorum_is_not_claimed_with_too_few_workers,
     a_job_that_has_succeeded_waits_for_nobody,

@@ -186,7 +186,7 @@ EXITS = {
     "EmptyDirLimitExceeded": Explanation(
         "wrote more to a temporary volume than its size limit allows",
         "write less there, or raise emptyDir.sizeLimit of the volume that the message names, in workers.template or coordinator.template "
-        "(the default is the chart's jobs.scratchSize)",
+        "(the default is the scratchSize of the job's profile)",
     ),
     "StorageLimitExceeded": Explanation(
         "used more of the node's disk than its limit allows",

@@ -18,6 +18,8 @@ class ConditionType(StrEnum):
     """Types of conditions, in the order in which the status lists them."""
 
     ACCEPTED = "Accepted"
+    STALLED = "Stalled"
+    """Present while the operator refuses the spec. Helm and Flux read it, through kstatus, as a failure."""
     SUSPENDED = "Suspended"
     COORDINATOR_READY = "CoordinatorReady"
     QUORUM_MET = "QuorumMet"
@@ -98,3 +100,8 @@ def set_condition(
     others = [other for other in status.conditions if other.type != kind]
     conditions = sorted([*others, new], key=lambda item: _ORDER.get(item.type, len(_ORDER)))
     return status.model_copy(update={"conditions": tuple(conditions)})
+
+
+def remove_conditions(status: Status, *kinds: ConditionType) -> Status:
+    """Return the status without these conditions."""
+    return status.model_copy(update={"conditions": tuple(one for one in status.conditions if one.type not in kinds)})

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.retained_claim import UID_LABEL
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, remove_conditions, set_condition
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
@@ -123,9 +123,17 @@ def set_accepted(status: Status, job: Job, observed: Observation, settings: Oper
     result = _acceptance(job, observed, settings)
     if result is None:
         return status
-    message = result.message or "the API server accepts the pods of this job"
-    state: State = "True" if result.accepted else "False"
-    return set_condition(status, ConditionType.ACCEPTED, state, result.reason, message, generation=job.generation, now=now)
+    return _set_verdict(status, job, result, now)
+
+
+def _set_verdict(status: Status, job: StoredJob, verdict: DryRunResult, now: datetime) -> Status:
+    """Return the status with ``Accepted``, and with ``Stalled`` if the spec asks for something that the job does not get."""
+    reason, message = verdict.reason, verdict.message or "the API server accepts the pods of this job"
+    state: State = "True" if verdict.accepted else "False"
+    status = set_condition(status, ConditionType.ACCEPTED, state, reason, message, generation=job.generation, now=now)
+    if verdict.accepted or reason is Reason.FINISHED:
+        return remove_conditions(status, ConditionType.STALLED)
+    return set_condition(status, ConditionType.STALLED, "True", reason, message, generation=job.generation, now=now)
 
 
 def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> DryRunResult | None:
@@ -154,7 +162,7 @@ def describe_conflict(taken: Sequence[str]) -> str:
 
 def reject(job: RejectedJob, now: datetime) -> Status:
     """Return the status of a job with an invalid spec. Pods that run keep running."""
-    status = set_condition(job.status, ConditionType.ACCEPTED, "False", Reason.INVALID_JOB, job.problem, generation=job.generation, now=now)
+    status = _set_verdict(job.status, job, DryRunResult(Reason.INVALID_JOB, job.problem), now)
     return status.model_copy(update={"observed_generation": job.generation, "phase": status.phase or "Pending"})
 
 
@@ -172,7 +180,7 @@ def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
     )
     if isinstance(job, RejectedJob):
         reason, message = Reason.INVALID_JOB, job.problem
-    status = set_condition(status, ConditionType.ACCEPTED, "False", reason, message, generation=job.generation, now=now)
+    status = _set_verdict(status, job, DryRunResult(reason, message), now)
     return status.model_copy(update={"observed_generation": job.generation})
 
 

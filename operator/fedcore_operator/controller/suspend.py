@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.spec.status import Continuation, CoordinatorStatus, QuorumStatus
-from fedcore_operator.api.conditions import ConditionType, Reason, is_true, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, is_true, remove_conditions, set_condition
 from fedcore_operator.controller.admission import is_accepted
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
 from fedcore_operator.resources.pods import resolve_images
@@ -55,7 +55,7 @@ def suspend_or_resume(status: Status, job: Job, observed: Observation, now: date
 
 def reopen(status: Status, job: Job, observed: Observation, images: Images, now: datetime) -> Status:
     """Return the status of a job that continues after its end. Attempts keep increasing; deadlines and restart budgets start again."""
-    status = _reset_attempts(status, observed)
+    status = remove_conditions(_reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED)
     attempt, progress, rounds = status.coordinator.attempt, status.progress, job.spec.rounds
     if progress is not None:
         progress = progress.model_copy(update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""})
@@ -63,7 +63,6 @@ def reopen(status: Status, job: Job, observed: Observation, images: Images, now:
     return status.model_copy(
         update={
             "continuation": Continuation(count=count, rounds=rounds, first_attempt=attempt),
-            "conditions": tuple(one for one in status.conditions if one.type not in {ConditionType.COMPLETE, ConditionType.FAILED}),
             "start_time": now,
             "completion_time": None,
             "result": None,

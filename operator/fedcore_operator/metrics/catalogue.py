@@ -83,6 +83,9 @@ JOB_PHASE = gauge("fedcore_operator_job_phase", "1 for the job's phase, else 0",
 JOB_FINISHED = gauge(
     "fedcore_operator_job_finished", "1 for the reason for which the job ended; absent before", *_JOB, Label("reason", REASONS)
 )
+JOB_STALLED = gauge(
+    "fedcore_operator_job_stalled", "1 for the reason for which the job's spec is refused; absent otherwise", *_JOB, Label("reason")
+)
 JOB_CURRENT_ROUND = gauge("fedcore_operator_job_current_round", "Current round of the job", *_JOB)
 JOB_TARGET_ROUNDS = gauge("fedcore_operator_job_target_rounds", "Rounds that the job will train", *_JOB)
 JOB_DESIRED_WORKERS = gauge("fedcore_operator_job_desired_workers", "Workers that the job declares", *_JOB)
@@ -124,7 +127,7 @@ COUNTED = (
 PER_JOB = (
     *(JOB_INFO, JOB_PHASE, JOB_FINISHED, JOB_CURRENT_ROUND, JOB_TARGET_ROUNDS, JOB_DESIRED_WORKERS, JOB_READY_WORKERS),
     *(JOB_REQUIRED_WORKERS, JOB_QUORUM_MET, JOB_ACCURACY, JOB_LOSS, JOB_START, JOB_COMPLETION, JOB_PROGRESS, JOB_PODS),
-    *(JOB_MAIN_METRIC, JOB_BEST_METRIC, JOB_BEST_ROUND, JOB_RESTARTS, JOB_DISRUPTIONS),
+    *(JOB_MAIN_METRIC, JOB_BEST_METRIC, JOB_BEST_ROUND, JOB_STALLED, JOB_RESTARTS, JOB_DISRUPTIONS),
 )
 """One series for each job, as long as it exists."""
 COMPUTED = (QUEUE_DEPTH, LEADER, MISSED_EVENTS, JOBS, *PER_JOB)

@@ -13,7 +13,7 @@ from itertools import product
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, end_reason, is_finished, is_true
+from fedcore_operator.api.conditions import ConditionType, condition, end_reason, is_finished, is_true
 from fedcore_operator.api.job import Job
 from fedcore_operator.metrics import catalogue as metrics
 
@@ -62,6 +62,8 @@ def job_samples(job: StoredJob, pods: Iterable[Mapping[str, Any]]) -> Iterator[S
         yield Sample(metrics.JOB_PHASE, (*labels, phase), phase == current)
     if is_finished(status):
         yield Sample(metrics.JOB_FINISHED, (*labels, end_reason(status)), 1)
+    if (stalled := condition(status, ConditionType.STALLED)) is not None:
+        yield Sample(metrics.JOB_STALLED, (*labels, stalled.reason), 1)
     progress = status.progress
     yield Sample(metrics.JOB_CURRENT_ROUND, labels, 0 if progress is None else progress.round)
     yield Sample(metrics.JOB_READY_WORKERS, labels, status.workers.ready)

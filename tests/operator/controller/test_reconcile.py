@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.protocol.reasons import EndReason
-from fedcore_operator.api.conditions import condition
+from fedcore_operator.api.conditions import condition, is_true
 from fedcore_operator.controller.actions import CreatePod
 from fedcore_operator.controller.observation import CoordinatorResult, CreateFailure
 from fedcore_operator.controller.reconcile import Decision, phase, reconcile, requeue_at
@@ -64,6 +64,7 @@ def test_a_change_of_a_finished_job_is_observed_and_has_no_effect(make, reason, 
     accepted = condition(decision.status, "Accepted")
     assert (decision.status.observed_generation, accepted.status, accepted.reason) == (3, "False", reason)
     assert words in accepted.message
+    assert is_true(decision.status, "Stalled") is (reason != "Finished")
     assert ([event.reason for event in decision.events], decision.actions, decision.status.phase) == (["NotAccepted"], (), "Succeeded")
     assert reconcile(make(status=decision.status), observe(), SETTINGS, NOW) == Decision(decision.status)
 

@@ -101,7 +101,7 @@ def test_only_the_leader_exports_series_of_jobs(operator):
     assert operator.value(metrics.LEADER) == 0
     of_jobs = {metric.name for metric in (metrics.JOBS, *metrics.PER_JOB)}
     of_model = (metrics.JOB_ACCURACY, metrics.JOB_LOSS, metrics.JOB_MAIN_METRIC, metrics.JOB_BEST_METRIC, metrics.JOB_BEST_ROUND)
-    assert leader - names() == of_jobs - {metric.name for metric in (metrics.JOB_FINISHED, *of_model)}
+    assert leader - names() == of_jobs - {metric.name for metric in (metrics.JOB_FINISHED, metrics.JOB_STALLED, *of_model)}
 
 
 def test_series_follow_the_status_and_disappear_with_the_job(operator):

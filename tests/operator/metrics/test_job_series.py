@@ -69,6 +69,11 @@ def test_a_job_that_was_never_reconciled():
     } == {0}
 
 
+def test_a_job_that_is_refused():
+    assert samples(make_job(status=make_status(("Stalled", "True", "JobForbidden"))))[metrics.JOB_STALLED, ("JobForbidden",)] == 1
+    assert metrics.JOB_STALLED not in {metric for metric, _ in samples(make_job(status=running_status()))}
+
+
 def test_a_finished_job():
     status = running_status(("Failed", "True", "QuorumLost"), completionTime="2026-11-25T11:59:30Z")
     found = samples(make_job(status=status))

@@ -168,6 +168,32 @@ groups:
           command: kubectl fedjob why {{ $labels.federatedjob }} -n {{ $labels.namespace }}
           runbook_url: docs/runbooks/FedCoreJobFailed.md
 
+      - alert: FedCoreJobRefused
+        expr: >-
+          max by (namespace, federatedjob, reason) (fedcore_operator_job_stalled) == 1
+            unless on (namespace, federatedjob) fedcore_operator_job_finished
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.namespace }}/{{ $labels.federatedjob }} is refused with {{ $labels.reason }}
+          description: The operator has not accepted the job, or its latest change, for 5 minutes.
+          command: kubectl fedjob why {{ $labels.federatedjob }} -n {{ $labels.namespace }}
+          runbook_url: docs/runbooks/FedCoreJobRefused.md
+
+      - alert: FedCoreRepeatedDisruptions
+        # The limit grows with the job, so that replacing every node once does not raise the alert.
+        expr: >-
+          sum by (namespace, federatedjob) (max by (namespace, federatedjob, role) (increase(fedcore_operator_job_disruptions_total[30m])))
+            > clamp_min(1.5 * (max by (namespace, federatedjob) (fedcore_operator_job_desired_workers) + 1), 4.5)
+            unless on (namespace, federatedjob) fedcore_operator_job_finished
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.namespace }}/{{ $labels.federatedjob }} keeps losing pods
+          description: >-
+            About {{ $value | printf "%.0f" }} of its pods were disrupted in the last 30 minutes. They are replaced without limit.
+          command: kubectl fedjob why {{ $labels.federatedjob }} -n {{ $labels.namespace }}
+          runbook_url: docs/runbooks/FedCoreRepeatedDisruptions.md
+
       - alert: FedCoreOperatorErrors
         expr: >-
           sum by (namespace) (rate(fedcore_operator_reconcile_duration_seconds_count{result="error"}[10m]))
