@@ -47,6 +47,7 @@ from fedcore.engine.delivery import Delivery
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key
 from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
+from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.reporting.run_directory import (
@@ -116,8 +117,10 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, "\n".join(str(problem) for problem in error.problems))
     except StartupError as error:
         return _refuse(options, str(error))
-    except (UnwritableError, BucketUnavailableError) as error:
+    except UnwritableError as error:
         return _refuse(options, str(error), str(EndReason.CHECKPOINT_FAILED), EXIT_FAILED)
+    except BucketUnavailableError as error:
+        return _refuse(options, str(error), BUCKET_UNAVAILABLE, EXIT_FAILED)
     except SupersededError as error:  # Another coordinator has taken over the run. Do not ask for a restart, which would take it back.
         return _refuse(options, str(error), "Superseded")
     except BucketError as error:
@@ -172,6 +175,10 @@ class Coordinator:
 
     async def run(self) -> int:
         """Serve the job until it ends or a signal arrives, and return the exit code."""
+        if self._input.uid and (url := self._input.job.spec.coordinator.checkpoint.url) is not None:
+            from fedcore.coordinator.storage.bucket_wait import wait_for_bucket  # needs an extra
+
+            await wait_for_bucket(url, self._options, self._input)
         try:
             self.open_storage()
             return await self._run()

@@ -8,6 +8,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 MAX_MISSING = 16
 """Maximum number of different reasons for which workers are listed as missing."""
+BUCKET_UNAVAILABLE = "BucketUnavailable"
+"""Reason of a coordinator that cannot reach its bucket. While it is starting, its `Progress` then has only a message, and no figures."""
 
 
 class Missing(BaseModel):

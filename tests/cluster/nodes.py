@@ -163,6 +163,7 @@ def _kubelet_configuration(machine: Machine, slot: Slot, server: ApiServer, addr
         "serializeImagePulls": False,
         "nodeStatusUpdateFrequency": "5s",
         "syncFrequency": "10s",
+        "volumeStatsAggPeriod": "15s",
     }
     path = machine.home / "kubelet.json"
     path.write_text(json.dumps(configuration))

@@ -25,6 +25,21 @@ GOOD_ROUNDS = 30
 """Of 0.4 s each: longer than it takes for a status to be written for mere progress."""
 NOWHERE = "localhost/nowhere/nothing:typo"
 NOT_PULLED = "worker-0 and worker-1 wait: the image cannot be pulled"
+FILL = "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); time.sleep(600)"
+OVERFILLS = {
+    "spec": {
+        "containers": [{"name": "worker", "command": ["python", "-c", FILL]}],
+        "volumes": [{"name": "tmp", "emptyDir": {"sizeLimit": "1Mi"}}],
+    }
+}
+STORE = {"AWS_ENDPOINT_URL": "http://kubernetes.default.svc:9000", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+"""An address in the cluster that the job's network policy does not allow."""
+BLOCKED = {
+    "checkpoint": {"url": "s3://bucket/run"},
+    "template": {
+        "spec": {"containers": [{"name": "coordinator", "env": [{"name": name, "value": value} for name, value in STORE.items()]}]}
+    },
+}
 SOON = {"restartBackoffSeconds": 1}
 
 
@@ -88,6 +103,8 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             "wrong",
             {"workers": two | {"template": {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}}},
         ),
+        apply_job(cluster, namespace, "blocked", {"workers": {"replicas": 1}, "coordinator": BLOCKED}),
+        apply_job(cluster, namespace, "full", {"workers": {"replicas": 1, "template": OVERFILLS, "maxRestartsPerWorker": 0}}),
         apply_job(cluster, namespace, "forbidden", {"workers": two | {"template": {"spec": {"hostNetwork": True}}}}),
     ]
     by_name = {job.name: job for job in applied}
@@ -188,6 +205,14 @@ def test_what_a_job_waits_for_is_said(jobs, fedjob):
         assert words in told, told
 
 
+def test_a_bucket_that_cannot_be_reached_is_named_with_the_remedy(jobs, fedjob):
+    job = jobs["blocked"]
+    job.wait("the bucket", lambda _: job.condition("CoordinatorReady")[1] == "BucketUnavailable")
+    told = fedjob("why", "blocked")
+    for words in ("s3://bucket/run is unavailable", "NetworkPolicy blocked-coordinator", "profiles.default.coordinator.egress"):
+        assert words in told, told
+
+
 def test_watched_to_its_end_a_job_tells_its_rounds_and_its_outcome(jobs, fedjob, watchers):
     assert jobs["good"].wait_end() == "Completed"
     out, err = fedjob.ended(watchers["good"])
@@ -272,3 +297,13 @@ def test_what_cannot_be_done_is_said(jobs, fedjob, arguments, code, words):
     out, err = fedjob.ended(fedjob.start(*arguments), code)
     assert words in err
     assert out == ""
+
+
+def test_a_worker_that_overfills_its_volume_has_failed(jobs, fedjob, operator):
+    """This comes last, since the kubelet measures volumes only from time to time."""
+    job = jobs["full"]
+    assert job.wait_end() == "QuorumUnreachable", operator.log()
+    assert job.status().workers.disruptions == 0
+    told = fedjob("why", "full")
+    for words in ("(EmptyDirLimitExceeded)", 'volume "tmp" exceeds the limit "1Mi"', "emptyDir.sizeLimit"):
+        assert words in told, told

@@ -60,11 +60,7 @@ class BucketStorage(RunStorage):
         """Take over the run, and restore the run directory."""
         self._held_back.unlink(missing_ok=True)
         with self._committing():
-            try:
-                self._copy.take_over(self._given.job, self._attempt, self._given.code)
-            except BucketUnavailableError as error:
-                hint = "; check that a network policy lets the coordinator reach the store" if self._given.uid else ""
-                raise BucketUnavailableError(f"{error}{hint}") from None
+            self._copy.take_over(self._given.job, self._attempt, self._given.code)
         manifest, uid = self._copy.manifest, self._given.uid
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations

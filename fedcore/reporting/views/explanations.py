@@ -23,6 +23,10 @@ _COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
 _AGAIN = "then {again}"
 _IMAGE = "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart)"
 _RETRIED = "correct the job and apply it again; there is no need to delete it"
+_BUCKET = (
+    "allow the coordinator's traffic to the store, with coordinator.egress in the job's profile or with a NetworkPolicy of your own; if "
+    "that is done, check the store, its endpoint and the credentials"
+)
 _COMMAND = "correct the command in the template"
 
 ENDS = {
@@ -129,6 +133,7 @@ CONDITIONS = {
         "check the quotas of the namespace (`kubectl describe quota {n}`) and its policies; if one requires a label, set it on the job "
         "(`kubectl label fj {job} {n} NAME=VALUE`), and for pods in their template; the operator retries every 30 s",
     ),
+    "BucketUnavailable": Explanation("the coordinator cannot reach its bucket", _BUCKET),
     "Finished": Explanation("the job has ended"),
     "Enough": Explanation("there are enough workers"),
     "BelowQuorum": Explanation("there are too few workers for a round"),
@@ -234,6 +239,7 @@ EXITS = {
         "read pip's output: `{logs} --role worker`; correct the requirements, or build an image if the index has no wheels for them",
     ),
     "RunDirectoryLocked": Explanation("found that its predecessor still uses the run directory"),
+    "BucketUnavailable": Explanation("could not reach its bucket", _BUCKET),
     "CheckpointFailed": Explanation("could not write to its volume", "free space on the volume"),
 }
 """Keyed by how an attempt ended: a reason from the process or from Kubernetes."""

@@ -47,6 +47,7 @@ class Reason(StrEnum):
     UNSCHEDULABLE = "Unschedulable"
     IMAGE_PULL_FAILED = "ImagePullFailed"
     POD_CREATE_FAILED = "PodCreateFailed"
+    BUCKET_UNAVAILABLE = "BucketUnavailable"
     FINISHED = "Finished"
     ENOUGH = "Enough"
     BELOW_QUORUM = "BelowQuorum"

@@ -99,7 +99,7 @@ def _passed_deadline(status: Status, job: Job, observed: Observation, now: datet
 
 def _pending_coordinator(status: Status) -> str:
     ready = condition(status, ConditionType.COORDINATOR_READY)
-    pending = {Reason.UNSCHEDULABLE, Reason.IMAGE_PULL_FAILED, Reason.POD_CREATE_FAILED}
+    pending = {Reason.UNSCHEDULABLE, Reason.IMAGE_PULL_FAILED, Reason.POD_CREATE_FAILED, Reason.BUCKET_UNAVAILABLE}
     return ready.message if ready is not None and ready.reason in pending else ""
 
 

@@ -11,8 +11,9 @@ from fedcore.spec.status import REFUSED
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import ConditionType, Reason, set_condition
+from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended
-from fedcore_operator.controller.progress import run_has_ended
+from fedcore_operator.controller.progress import bucket_problem, run_has_ended
 from fedcore_operator.controller.restarts import describe_exit, worker_attempts
 from fedcore_operator.controller.suspend import is_active
 
@@ -76,6 +77,8 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
         if run_has_ended(status, observed, now):
             return Reason.READY, f"{name} has finished the run and waits up to {job.spec.metrics.linger_seconds} s for its last scrape"
         return Reason.READY, f"{name} is ready at {names.coordinator_address(job)}"
+    if problem := bucket_problem(status, observed, now):
+        return Reason.BUCKET_UNAVAILABLE, f"{name}: {problem[:_MESSAGE_CHARS]}; {_bucket_remedy(job)}"
     if pod.pending is None:
         return starting, f"{name} is starting"
     if pod.pending.reason in _NOT_SCHEDULED:
@@ -83,6 +86,13 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
     if pod.pending.reason in IMAGE_PULL_ERRORS:
         return Reason.IMAGE_PULL_FAILED, f"{name}: {pod.pending.message or pod.pending.reason}"
     return starting, f"{name}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": ")
+
+
+def _bucket_remedy(job: Job) -> str:
+    return (
+        f"the NetworkPolicy {job.name}-coordinator blocks the store unless a rule allows it: add one to the chart's "
+        f"profiles.{profile_name(job)}.coordinator.egress, or create a NetworkPolicy of your own for this pod"
+    )
 
 
 def pending_workers(status: Status, job: Job, observed: Observation) -> str:

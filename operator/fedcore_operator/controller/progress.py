@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import one_line
+from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
@@ -41,7 +42,18 @@ def belongs_to(job: StoredJob, progress: Progress) -> bool:
 
 
 def fresh_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
-    """Return the last poll if it is current and comes from the current attempt of the coordinator."""
+    """Return the last poll if it is current, and comes from the current attempt of the coordinator after that has opened its run."""
+    poll = _current_poll(status, observed, now)
+    return None if poll is None or poll.progress.reason == BUCKET_UNAVAILABLE else poll
+
+
+def bucket_problem(status: Status, observed: Observation, now: datetime) -> str:
+    """Return why the current coordinator cannot reach its bucket; empty unless it has just said so."""
+    poll = _current_poll(status, observed, now)
+    return poll.progress.message if poll is not None and poll.progress.reason == BUCKET_UNAVAILABLE else ""
+
+
+def _current_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
     poll = observed.poll
     if poll is None or now - poll.at > FRESH or poll.progress.attempt != status.coordinator.attempt:
         return None

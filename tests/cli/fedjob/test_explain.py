@@ -99,7 +99,7 @@ def test_every_verdict_of_a_dry_run_has_words(code):
     assert found is None or CONDITIONS[found.reason].say
 
 
-OTHERS = ["Init:Error", "Init:OOMKilled", "UnexpectedAdmissionError", "OOMKilled", "Error", "Deleted", "Failed"]
+OTHERS = ["BucketUnavailable", "Init:Error", "Init:OOMKilled", "UnexpectedAdmissionError", "OOMKilled", "Error", "Deleted", "Failed"]
 
 
 @pytest.mark.parametrize("word", [*ExitReason, *sorted(DISRUPTION_REASONS), *OWN_LIMITS, *OTHERS])

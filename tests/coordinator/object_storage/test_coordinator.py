@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
@@ -16,7 +17,9 @@ from fedcore.coordinator import main
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.manifest import MANIFEST, PARTS, Manifest
-from fedcore.coordinator.storage import bucket_storage
+from fedcore.coordinator.server.server import HttpServer
+from fedcore.coordinator.storage import bucket_storage, bucket_wait
+from fedcore.protocol.progress import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from support.coordinator import KEY, Coordinator, Worker, model, until
 from support.json_lines import read_json_lines
@@ -119,6 +122,41 @@ class Outage:
         monkeypatch.setattr(obstore, "put", put)
 
 
+def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not(tmp_path, monkeypatch):
+    allowed, servers, head = threading.Event(), [], obstore.head
+
+    def head_if_allowed(store, key):
+        if not allowed.is_set():
+            raise GenericError("connection refused")
+        return head(store, key)
+
+    def remember(*arguments, **options):
+        servers.append(HttpServer(*arguments, **options))
+        return servers[-1]
+
+    def ask():
+        try:
+            until(lambda: servers and servers[0].port)
+            with urllib.request.urlopen(f"{servers[0].url}/progress", timeout=60) as response:
+                return Progress.model_validate_json(response.read())
+        finally:
+            allowed.set()
+
+    monkeypatch.setattr(obstore, "head", head_if_allowed)
+    impatient = Pod(tmp_path / "impatient")
+    assert main.run(impatient.options) == 1
+    assert impatient.termination["reason"] == "BucketUnavailable"
+    assert "network policy" in impatient.termination["message"]
+    monkeypatch.setattr(bucket_wait, "HttpServer", remember)
+    pod = Pod(tmp_path / "patient")
+    pod.options = pod.options.model_copy(update={"bucket_retry_seconds": 600})
+    with ThreadPoolExecutor(1) as thread:
+        asked = thread.submit(ask)
+        assert complete(pod) == [0, 1, 2]
+    said = asked.result()
+    assert (said.uid, said.reason, said.message) == ("first", "BucketUnavailable", f"{URL} is unavailable: connection refused")
+
+
 def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(tmp_path, monkeypatch):
     outage = Outage(monkeypatch, lambda key, content: key == MANIFEST and b"000001.json" in content)
     pod = Pod(tmp_path / "old")
@@ -131,7 +169,7 @@ def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(t
             worker.rpc.fedcore.weights(worker.session, 1)
         outage.end.set()
         assert pod.exit_code.result(60) == 1
-    assert (pod.termination["final"], pod.termination["reason"]) == (False, "CheckpointFailed")
+    assert (pod.termination["final"], pod.termination["reason"]) == (False, "BucketUnavailable")
     assert pod.termination["message"] == f"{URL} is unavailable: connection refused"
     new = Pod(tmp_path / "new")
     assert complete(new) == [1, 2]

@@ -7,6 +7,7 @@ from fedcore_operator.controller.observation import CreateFailure, PendingReason
 from fedcore_operator.controller.pending_pods import pending_workers, set_coordinator_ready
 from support.operator_objects import NOW, ago, all_pods, later, make_job, make_pod, make_poll, observe, running_status
 
+BLOCKED = make_poll(phase="Starting", reason="BucketUnavailable", message="s3://b is unavailable")
 RESTARTED = {"lastExit": {"reason": "Error", "time": "2026-11-25T11:59:00Z"}, "attempt": 1}
 
 
@@ -27,6 +28,9 @@ def pending(reason, message=""):
         pytest.param(None, {"create_failures": (CreateFailure(None, 1, "quota", NOW),)}, {}, "PodCreateFailed", "quota", id="refused"),
         pytest.param(make_pod(ready=False), {}, {}, "Starting", "is starting", id="not ready"),
         pytest.param(make_pod(ready=False), {}, RESTARTED, "Restarting", "is starting", id="not ready after a restart"),
+        pytest.param(make_pod(ready=False), {"poll": BLOCKED}, {}, "BucketUnavailable", "s3://b is unavailable", id="bucket: cause"),
+        pytest.param(make_pod(ready=False), {"poll": BLOCKED}, {}, "BucketUnavailable", "default.coordinator.egress", id="bucket: remedy"),
+        pytest.param(make_pod(), {"poll": BLOCKED}, {}, "Ready", "is ready", id="bucket reached since"),
         pytest.param(pending("Unschedulable", "0/3"), {}, {}, "Unschedulable", "0/3", id="no node"),
         pytest.param(pending("ErrImagePull", "typo"), {}, {}, "ImagePullFailed", "typo", id="image"),
         pytest.param(pending("ContainerCreating"), {}, {}, "Starting", "ContainerCreating", id="being created"),

@@ -63,6 +63,10 @@ def test_which_polls_are_written(age, fields, is_written):
     assert (progress is not None and progress.observed_time == ago(age)) is is_written
 
 
+def test_a_coordinator_that_cannot_reach_its_bucket_knows_no_progress():
+    assert after(make_poll(age=0, round=0, reason="BucketUnavailable"), **written(20)).round == 6
+
+
 def test_extreme_values_fit_the_schema():
     huge = {"metrics": {f"m{number}" * 40: 1.0 for number in range(99)} | {"x": float("inf")}, "round": -5, "late": 10**30}
     odd = {"recent_rounds": [{"round": "x", "duration_s": []}], "slowest_workers": [{"worker": "w" * 999}]}

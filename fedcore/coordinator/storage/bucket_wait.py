@@ -1,0 +1,85 @@
+"""Wait for the bucket when a coordinator starts on a cluster, and tell the operator meanwhile.
+
+A coordinator listens only after it has restored its run. Without this, one whose bucket is blocked would be silent for minutes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from fedcore.coordinator.object_storage.bucket import Bucket
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.coordinator.object_storage.manifest import MANIFEST
+from fedcore.coordinator.server.application import HttpPage
+from fedcore.coordinator.server.server import HttpServer
+from fedcore.protocol.progress import BUCKET_UNAVAILABLE, Progress
+from fedcore.protocol.reasons import Phase
+
+if TYPE_CHECKING:
+    from fedcore.coordinator.config import CoordinatorOptions
+    from fedcore.coordinator.job_file import JobInput
+    from fedcore.coordinator.server.application import PageRequest
+
+
+async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput) -> None:
+    """Return as soon as the store answers. Until then, ``/progress`` says why it does not.
+
+    Raises
+    ------
+    BucketUnavailableError
+        It has not answered within ``bucket_retry_seconds``.
+    """
+    if not (problem := await asyncio.to_thread(_contact, Bucket(url, retry_seconds=0))):
+        return
+    page = HttpPage("application/json", _report(problem, options, given).model_dump_json(by_alias=True).encode())
+
+    async def progress(_request: PageRequest) -> HttpPage:
+        return page
+
+    server = HttpServer(options.metrics_host, options.metrics_port, routes={"/progress": progress})
+    bucket = Bucket(url, options.bucket_retry_seconds)
+    await server.start()
+    try:
+        problem = await asyncio.to_thread(_contact, bucket)
+    finally:
+        bucket.stop_retrying()
+        await server.close()
+    if problem:
+        raise BucketUnavailableError(f"{problem}; check that a network policy lets the coordinator reach the store")
+
+
+def _contact(bucket: Bucket) -> str:
+    """Return why the store does not answer; empty if it does."""
+    try:
+        bucket.tag(MANIFEST)
+    except BucketUnavailableError as error:
+        return str(error)
+    except BucketError:
+        pass  # a refusal is an answer, and the first write gets a more detailed one
+    return ""
+
+
+def _report(problem: str, options: CoordinatorOptions, given: JobInput) -> Progress:
+    return Progress(
+        schema=1,
+        uid=given.uid,
+        attempt=options.attempt,
+        run_id="",
+        phase=str(Phase.STARTING),
+        reason=BUCKET_UNAVAILABLE,
+        message=problem,
+        round=0,
+        rounds=given.job.spec.rounds,
+        accepted=0,
+        required=0,
+        registered=0,
+        quorum_met=False,
+        quorum_lost_seconds=0,
+        late=0,
+        metrics={},
+        metrics_version=None,
+        recent_rounds=[],
+        slowest_workers=[],
+        checkpoint_version=None,
+    )
