@@ -69,6 +69,7 @@ nav:
       - Keep the model, continue a job: job-lifecycle.md
       - Sites on a cluster: gateway.md
       - EKS: eks.md
+      - Queue jobs until their quorum fits: gang-scheduling.md
       - With other tools in the cluster: clusters.md
       - Proxies: proxies.md
       - kubectl fedjob: kubectl-fedjob.md

@@ -1052,13 +1052,13 @@ spec:
               phase:
                 description: Summary of the state. The conditions give the reasons.
                 type: string
-                enum: ['', Pending, Suspended, Starting, Running, Degraded, Succeeded, Failed]
+                enum: ['', Pending, Suspended, Queued, Starting, Running, Degraded, Succeeded, Failed]
               lastHeartbeatTime:
                 description: Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec.
                 type: string
                 format: date-time
               startTime:
-                description: Time at which the job was started, or last resumed or continued.
+                description: Time at which the job was started, or last resumed, continued or admitted by a gang scheduler.
                 type: string
                 format: date-time
               quorumFirstMetTime:
@@ -1090,6 +1090,10 @@ spec:
                 description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
                 type: string
                 maxLength: 400
+              gangScheduler:
+                description: Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues.
+                type: string
+                maxLength: 253
               observedResumeCount:
                 description: The ``spec.resumeCount`` that has been acted on. A higher one continues the job.
                 type: integer
@@ -1589,7 +1593,7 @@ spec:
                     maxLength: 1024
                 required: [firstAttempt]
               conditions:
-                description: Accepted, Suspended, CoordinatorReady, QuorumMet, Complete and Failed.
+                description: Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady, QuorumMet, Complete and Failed.
                 type: array
                 maxItems: 16
                 items:
@@ -1597,7 +1601,7 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Accepted, Suspended, CoordinatorReady, QuorumMet, Complete or Failed.
+                      description: Accepted, Stalled, Suspended, Queued, CoordinatorReady, QuorumMet, Complete or Failed.
                       type: string
                       maxLength: 316
                     status:
@@ -1624,6 +1628,8 @@ spec:
                   required: [type, status, reason, lastTransitionTime]
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys: [type]
+            default:
+              observedGeneration: 0
         x-kubernetes-validations:
         - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')

@@ -71,6 +71,7 @@ jobs:
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level
   logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
+  gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/gang-scheduling.md)
   networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
 
 # `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default.

@@ -47,7 +47,7 @@ class Condition(StatusModel):
     """A condition, as metav1.Condition."""
 
     type: Annotated[str, Field(max_length=316)]
-    """Accepted, Stalled, Suspended, CoordinatorReady, QuorumMet, Complete or Failed."""
+    """Accepted, Stalled, Suspended, Queued, CoordinatorReady, QuorumMet, Complete or Failed."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""
     reason: Annotated[str, Field(min_length=1, max_length=1024)]
@@ -325,12 +325,12 @@ class Status(StatusModel):
 
     observed_generation: Count = 0
     """Generation of the job that the status is based on."""
-    phase: Literal["", "Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
+    phase: Literal["", "Pending", "Suspended", "Queued", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
     """Summary of the state. The conditions give the reasons."""
     last_heartbeat_time: Time | None = None
     """Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec."""
     start_time: Time | None = None
-    """Time at which the job was started, or last resumed or continued."""
+    """Time at which the job was started, or last resumed, continued or admitted by a gang scheduler."""
     quorum_first_met_time: Time | None = None
     """Time at which enough workers for a quorum were first ready. Cleared when the job is suspended."""
     completion_time: Time | None = None
@@ -341,6 +341,8 @@ class Status(StatusModel):
     """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts."""
     checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
     """Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none."""
+    gang_scheduler: ObjectName | None = None
+    """Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues."""
     observed_resume_count: Count | None = None
     """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
     continuation: Continuation | None = None
@@ -366,4 +368,4 @@ class Status(StatusModel):
     delivery: DeliveryStatus | None = None
     """Delivery of the final model to the sites that were away when the job succeeded. Unset if none was."""
     conditions: tuple[Condition, ...] = Field((), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]})
-    """Accepted, Stalled (while the spec is refused), Suspended, CoordinatorReady, QuorumMet, Complete and Failed."""
+    """Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady, QuorumMet, Complete and Failed."""

@@ -15,7 +15,9 @@ import time
 from pathlib import Path
 
 from tests.cluster.availability import prepare_apiserver, prepare_cluster
+from tests.cluster.build import coscheduler
 from tests.cluster.cluster import find_kept, start_kept, stop_kept
+from tests.cluster.coscheduling import suits_the_cluster
 from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.images import TEST_IMAGES, archive, is_archived, node_images
 from tests.cluster.slots import leftovers
@@ -64,6 +66,8 @@ def _build() -> int:
             prepare_apiserver()
             return 0
         prepare_cluster()
+        if suits_the_cluster():
+            coscheduler()
         for name in TEST_IMAGES:
             if name != "worker" and not is_archived(name):  # that with PyTorch is built by the long tests that need it
                 _build_image(name)

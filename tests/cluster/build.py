@@ -123,6 +123,18 @@ def programs() -> Path:
     return folder
 
 
+def coscheduler() -> Path:
+    """Return the gang scheduler's program, after building it if need be. Raises as `programs`.
+
+    It has an entry of its own in the cache, so that a new version of it compiles nothing else.
+    """
+    folder = COMPONENTS / "scheduler"
+    cache().mkdir(parents=True, exist_ok=True)
+    with (cache() / "programs.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return _compile(Module(folder, folder / "go.mod", (".",))) / "coscheduler"
+
+
 def _compile(module: Module) -> Path:
     """Return the folder with a module's programs."""
     folder = cache() / module.fingerprint()

@@ -1,7 +1,7 @@
 """Files of other projects' Go modules: CRDs and schemas that examples are checked against.
 
-They come through Go's module cache, by version and checksum, and are not copied into this repository. Karpenter, eksctl and the
-Prometheus operator are under the Apache License 2.0.
+They come through Go's module cache, by version and checksum, and are not copied into this repository. Karpenter, eksctl,
+scheduler-plugins and the Prometheus operator are under the Apache License 2.0.
 """
 
 import json
@@ -47,3 +47,5 @@ EKSCTL = Module("github.com/weaveworks/eksctl", "v0.215.0", "h1:oCPoubT3UsW4Y2J4
 PROMETHEUS_OPERATOR = Module(
     "github.com/prometheus-operator/prometheus-operator", "v0.85.0", "h1:M5xLCLEoaW2IJfnuCwFzzpL+jSVQu3KGT84Pye+fW8s="
 )
+SCHEDULER_PLUGINS = Module("sigs.k8s.io/scheduler-plugins", "v0.35.4-devel", "h1:K1/Zj+d8llWPlNz/axgOq/BirLil2fuLMW6cr7SlBv8=")
+"""The version of components/scheduler/go.mod: the first for Kubernetes 1.35. Its Coscheduling plugin is that of the release v0.34.7."""

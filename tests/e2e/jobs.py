@@ -151,11 +151,12 @@ def apply_slow_job(
     pod: Manifest | None = None,
     command: list[str] | None = None,
     hold: int = 0,
+    limits: Manifest | None = None,
 ) -> Job:
     """Apply a job whose rounds last as long on any machine, so that faults find it running. Its task comes by the pod template.
 
     ``pod`` is laid over the template's spec; ``command`` is what the workers run instead of their own. With ``hold``, that
-    round does not end before `Job.release`.
+    round does not end before `Job.release`. ``limits`` are added to those of each worker.
     """
     names = ("canary_task", "drift_task", "doomed_task", "held_task", "momentum_strategy", "personal_task", "uneven_task")
     sources = {f"{name}.py": (REPOSITORY / f"tests/support/{name}.py").read_text("utf-8") for name in names}
@@ -165,7 +166,7 @@ def apply_slow_job(
         **({} if command is None else {"command": command}),
         "env": [{"name": "PYTHONPATH", "value": "/task"}],
         "volumeMounts": [{"name": "task", "mountPath": "/task", "readOnly": True}],
-        "resources": {"limits": {"memory": "256Mi"}, "requests": {"cpu": "10m"}},
+        "resources": {"limits": {"memory": "256Mi", **(limits or {})}, "requests": {"cpu": "10m"}},
     }
     template = {"spec": {"containers": [container], "volumes": [{"name": "task", "configMap": {"name": "task"}}], **(pod or {})}}
     task = {"entrypoint": "drift_task:task", "parameters": {"seconds": "0.4", "values": "100"}, **spec.get("task", {})}

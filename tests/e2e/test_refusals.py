@@ -149,6 +149,15 @@ def test_a_job_waits_for_a_default_storage_class(place, tmp_path):
         assert operator.stop() == 0, operator.log()
 
 
+def test_a_job_is_refused_if_the_gang_scheduler_is_not_installed(place):
+    with place.cluster.namespace() as namespace, place.operator("gang", gang_scheduler="absent") as operator:
+        job = apply_job(place.cluster, namespace, JOB, {})
+        job.wait("verdict", lambda status: status.conditions)
+        assert (job.condition("Stalled")[:2], job.pods()) == (("True", "NoGangScheduler"), [])
+        job.kubectl("delete", "fj", JOB)
+        assert operator.stop() == 0, operator.log()
+
+
 def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
     """The kubelet's part is written by the test."""
     cluster = place.cluster

@@ -22,6 +22,7 @@ from fedcore.spec.quorum import required
 from fedcore_operator.api.conditions import condition, is_finished
 from fedcore_operator.api.names import INDEX_LABEL
 from support.cluster_model import Cluster, ConflictError, KilledError, Operator
+from support.operator_objects import GANG_SETTINGS, SETTINGS
 
 NUMBERS = st.integers(0, 30)
 EXIT_CODES = st.sampled_from([0, 1, 1, 1, 2, 3, 4, 137])
@@ -54,9 +55,10 @@ class OperatorHistory(RuleBasedStateMachine):
         ttl=st.sampled_from([None, 0, 100]),
         started=st.sampled_from([True, True, True, False]),
         site=st.sampled_from(["", "", "present", "away at the end"]),
+        gang=st.booleans(),
     )
     def create_job(
-        self, replicas, percent, restarts, volume, tls, startup_deadline, active_deadline, loss_grace, policy, ttl, started, site
+        self, replicas, percent, restarts, volume, tls, startup_deadline, active_deadline, loss_grace, policy, ttl, started, site, gang
     ):
         spec = {
             "rounds": 5,
@@ -76,11 +78,13 @@ class OperatorHistory(RuleBasedStateMachine):
             spec["workers"] |= {"replicas": replicas + 1, "sites": [{"name": "bank", "indexes": "0", "publicKey": f"ed25519:{'a' * 43}="}]}
             spec["security"]["secureAggregation"] = {"mode": "off"}
         self.cluster = Cluster(spec)
+        self.cluster.settings = GANG_SETTINGS if gang else SETTINGS
         self.operator = Operator(self.cluster)
         self.results: set[EndReason] = set()
         if started:
             self.operator.settle()
             self.start_all("settle")
+            self.start_all("settle")  # the coordinator of a job that was queued
         if started and site == "away at the end":
             self.end_run(EndReason.COMPLETED, 0, True, "settle")
 
@@ -265,7 +269,8 @@ class OperatorHistory(RuleBasedStateMachine):
     def poll(self, phase, quorum_met, number, registered, reaction):
         missing = [{"workers": "worker-0", "reason": "it has not connected yet"}]
         fields = {"phase": phase, "quorum_met": quorum_met, "round": number, "registered": registered, "missing": missing}
-        self.operator.receive(self.cluster.progress(**fields, metrics={"accuracy": 0.5}))
+        if self.cluster.status.coordinator.started:
+            self.operator.receive(self.cluster.progress(**fields, metrics={"accuracy": 0.5}))
         self._react(reaction)
 
     @rule()

@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from fedcore.spec import API_VERSION, Status
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import is_finished
+from fedcore_operator.api.conditions import is_finished, is_queued
 from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
@@ -126,6 +126,9 @@ class Cluster:
         self.assert_active()
         if is_finished(self.status):
             assert name.startswith("mnist-coordinator-"), "a delivery needs no workers"
+        if group := manifest["metadata"]["labels"].get(names.POD_GROUP_LABEL):
+            assert ("PodGroup", group) in self.objects, "the scheduler refuses a pod whose group does not exist"
+        assert group or not is_queued(self.status), "a queued job has no pods that could get a node on their own"
         if name in self.pods:
             return ApiStatus(409)
         if self.quota_exceeded:

@@ -30,6 +30,7 @@ def make_settings(default=None, **profiles):
 
 
 SETTINGS = make_settings()
+GANG_SETTINGS = SETTINGS.model_copy(update={"gang_scheduler": "gang"})
 
 
 def ago(seconds):

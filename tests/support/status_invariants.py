@@ -48,6 +48,11 @@ def a_quorum_is_not_claimed_with_too_few_workers(status):
     return not counts or quorum.status != "True" or int(counts[1]) >= int(counts[2])
 
 
+def a_queued_job_has_no_coordinator(status):
+    is_queued = is_true(status, "Queued")
+    return is_queued == (status.phase == "Queued") and not (is_queued and (status.coordinator.started or status.gang_scheduler is None))
+
+
 def a_job_that_has_succeeded_waits_for_nobody(status):
     return status.phase != "Succeeded" or not status.progress.missing
 
@@ -80,7 +85,12 @@ def only_a_job_that_has_run_is_degraded(before, after):
 
 
 def a_job_that_has_run_does_not_start_again(before, after):
-    return before.phase not in TRAINING or after.phase not in {"Pending", "Starting"}
+    return before.phase not in TRAINING or after.phase not in {"Pending", "Queued", "Starting"}
+
+
+def no_deadline_passes_in_the_queue(before, after):
+    deadlines = {EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.DEADLINE_EXCEEDED}
+    return before.phase != "Queued" or after.ending is None or after.ending.reason not in deadlines
 
 
 def an_end_stays_until_the_job_is_continued(before, after):
@@ -106,6 +116,7 @@ OF_A_STATUS = (
     a_job_is_stalled_exactly_while_it_is_refused,
     a_job_runs_exactly_while_it_has_a_quorum,
     a_quorum_is_not_claimed_with_too_few_workers,
+    a_queued_job_has_no_coordinator,
     a_job_that_has_succeeded_waits_for_nobody,
     the_round_is_not_behind_the_result,
     the_columns_show_the_fields,
@@ -114,6 +125,7 @@ OF_A_STATUS = (
 OF_A_STEP = (
     only_a_job_that_has_run_is_degraded,
     a_job_that_has_run_does_not_start_again,
+    no_deadline_passes_in_the_queue,
     an_end_stays_until_the_job_is_continued,
     counters_do_not_fall_until_the_job_is_continued,
 )

@@ -70,6 +70,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, create]}
 - {apiGroups: [""], resources: [secrets], verbs: [create]}
 - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [get, create, patch]}
+- {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get, create, patch]}
 - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [get, create, patch]}
 - {apiGroups: [events.k8s.io], resources: [events], verbs: [list, create]}
 {{- end }}
@@ -140,6 +141,7 @@ env:
   - {name: FEDCORE_NETWORK_POLICY, value: {{ .Values.jobs.networkPolicy.enabled | quote }}}
   - {name: FEDCORE_DNS, value: {{ .Values.dns | toJson | quote }}}
   - {name: FEDCORE_DISRUPTION_BUDGET, value: {{ .Values.jobs.disruptionBudget | quote }}}
+  - {name: FEDCORE_GANG_SCHEDULER, value: {{ .Values.jobs.gangScheduler | quote }}}
   - {name: FEDCORE_METRICS_MONITORED, value: {{ include "fedcore.renders" (list . .Values.monitoring.monitors "PodMonitor") | default "false" | quote }}}
   - {name: FEDCORE_MONITORING_FROM, value: {{ .Values.monitoring.from | default list | toJson | quote }}}
   - {name: FEDCORE_TEST_NAMESPACE, value: {{ .Values.test.namespace | quote }}}

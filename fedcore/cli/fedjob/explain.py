@@ -62,6 +62,8 @@ def waits(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
         pod = snapshot.current.get(index)
         if pod is None or (index is None and _condition_explains(snapshot)):
             continue
+        if snapshot.queue is not None and pod.waits_for == "Unschedulable":  # the condition quotes the scheduler
+            continue
         if pod.waits_for:
             found.setdefault(pod.waits_for, []).append((process, pod.message))
         elif not pod.started:
@@ -248,8 +250,37 @@ def _standing(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     elif snapshot.suspend or (suspended is not None and suspended.status == "True"):
         explanation = CONDITIONS["Suspended"]
         yield f"{job}: {explanation.say}{_reached(snapshot)}", explanation.do
+    elif snapshot.queue is not None:
+        yield from _queue(snapshot, now)
     else:
         yield from _course(snapshot, now)
+        yield from _held(snapshot)
+
+
+def _queue(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
+    """Describe a job that waits for its gang scheduler."""
+    queue, explanation = snapshot.queue, CONDITIONS["Queued"]
+    assert queue is not None
+    waited = max((now - queue.last_transition_time).total_seconds(), 0)
+    yield reasoned(f"Job {snapshot.name} has been queued for {span(waited)}", explanation, queue.reason, queue.message), explanation.do
+    pods = snapshot.current.values()
+    if waited > _SILENT_SECONDS and pods and not any(pod.scheduled or pod.waits_for for pod in pods):
+        yield "No scheduler has looked at its pods", f"check whether the scheduler {snapshot.status.gang_scheduler} runs"
+
+
+def _held(snapshot: Snapshot) -> Iterable[tuple[str, ...]]:
+    """Say if some workers occupy nodes in vain, because those that are missing for a quorum do not fit."""
+    trainers = snapshot.replicas - snapshot.evaluators
+    pods = [pod for index, pod in snapshot.current.items() if index is not None and not pod.over]
+    holding = sum(pod.scheduled for pod in pods)
+    without_room = sum(pod.waits_for == "Unschedulable" and (pod.index or 0) < trainers for pod in pods)
+    if not holding or trainers - without_room >= snapshot.required:
+        return
+    verb = "start" if snapshot.status.quorum_first_met_time is None else "continue"
+    todo = "to free these resources for other jobs, set spec.suspend: true"
+    if snapshot.status.gang_scheduler is None:
+        todo += "; with the chart's jobs.gangScheduler, jobs wait without holding any"
+    yield f"It holds the resources of {count(holding, 'worker')} and cannot {verb}, because there is no room for a quorum", todo
 
 
 def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
@@ -336,7 +367,7 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
 def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
     """Name who the coordinator was waiting for in its last report, unless its own final message does."""
     progress, end = snapshot.status.progress, snapshot.end
-    if progress is not None and not snapshot.suspend and (end is None or end.reason in _ENDED_WAITING):
+    if progress is not None and not (snapshot.suspend or snapshot.queue) and (end is None or end.reason in _ENDED_WAITING):
         sentences = [Missing(workers=one.workers, reason=one.reason).sentence for one in progress.missing]
         yield from ((sentence,) for sentence in sentences if end is None or sentence not in end.message)
 
@@ -348,7 +379,7 @@ def _reached(snapshot: Snapshot) -> str:
 def _deadlines(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     """Describe the time limits of the job."""
     status = snapshot.status
-    if snapshot.end is not None or status.ending is not None or status.start_time is None or snapshot.suspend:
+    if snapshot.end is not None or status.ending is not None or status.start_time is None or snapshot.suspend or snapshot.queue:
         return
     ran = (now - status.start_time).total_seconds()
     if status.quorum_first_met_time is None:

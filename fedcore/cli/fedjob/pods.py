@@ -35,6 +35,8 @@ class PodSummary:
     index: int | None
     """None for the coordinator."""
     attempt: int
+    scheduled: bool = False
+    """Whether it has a node."""
     ready: bool = False
     started: bool = False
     """Whether its main container runs or has run."""
@@ -82,6 +84,7 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
         name=metadata["name"],
         index=None if role == COORDINATOR else index,
         attempt=attempt,
+        scheduled=bool((raw.get("spec") or {}).get("nodeName")),
         ready=bool(container.get("ready")),
         started="running" in state or bool(ended),
         containers=tuple(_started_containers(status)),

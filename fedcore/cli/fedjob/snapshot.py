@@ -90,6 +90,11 @@ class Snapshot:
         return next((one for one in self.status.conditions if one.type in {"Complete", "Failed"} and one.status == "True"), None)
 
     @property
+    def queue(self) -> Condition | None:
+        """The condition Queued while it is true."""
+        return next((one for one in self.status.conditions if one.type == "Queued" and one.status == "True"), None)
+
+    @property
     def result(self) -> End | None:
         """The job's result according to the operator, in the format of a local run. None if the job has not ended."""
         if self.end is None:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _IN_STATUS = frozenset(
     {"Started", "RoundCompleted", "NotAccepted", "Suspended", "Resumed", "BelowQuorum", "QuorumRegained", "CoordinatorRestarted"}
-    | {"WorkerRestarted", "WorkerDisrupted", "WorkerGaveUp", *EndReason}
+    | {"Queued", "Admitted", "WorkerRestarted", "WorkerDisrupted", "WorkerGaveUp", *EndReason}
 )
 """Operator events that are skipped because the status has more detail."""
 
@@ -73,6 +73,8 @@ def current_reason(snapshot: Snapshot) -> tuple[str, str]:
         return snapshot.status.ending.reason, f"it is being stopped: {snapshot.status.ending.message}"
     elif suspended is not None and suspended.status == "True":
         found = suspended
+    elif snapshot.queue is not None:
+        found = snapshot.queue
     elif coordinator is not None and coordinator.status != "True":
         found = coordinator
     else:

@@ -111,12 +111,21 @@ CONDITIONS = {
         "there is no storage for its model, so it does not start",
         "choose one of the classes that `kubectl get storageclass` lists; the job also starts as soon as the cluster has a default one",
     ),
+    "NoGangScheduler": Explanation(
+        "the operator is set up for a gang scheduler that is not installed, so it does not start",
+        "ask whoever installed the operator; it retries automatically",
+    ),
     "CannotContinue": Explanation("it cannot continue after its end"),
     "Suspended": Explanation(
         "it is suspended: its pods are deleted and its state is kept",
         "`kubectl fedjob resume {job} {n}` resumes it, as does spec.suspend: false",
     ),
     "Resumed": Explanation("it was resumed and continues after its last checkpoint"),
+    "Queued": Explanation(
+        "it waits until there is room for a quorum of its workers, holds no resources, and has no time limit meanwhile",
+        "wait for other jobs to end, add nodes, or lower quorum.percent or the workers' requests",
+    ),
+    "Admitted": Explanation("there was room for a quorum of its workers"),
     "Ready": Explanation("the coordinator is ready"),
     "Starting": Explanation("the coordinator is starting"),
     "Restarting": Explanation(

@@ -21,6 +21,8 @@ class ConditionType(StrEnum):
     STALLED = "Stalled"
     """Present while the operator refuses the spec. Helm and Flux read it, through kstatus, as a failure."""
     SUSPENDED = "Suspended"
+    QUEUED = "Queued"
+    """Only in a job that has a gang scheduler."""
     COORDINATOR_READY = "CoordinatorReady"
     QUORUM_MET = "QuorumMet"
     COMPLETE = "Complete"
@@ -38,9 +40,12 @@ class Reason(StrEnum):
     POD_FORBIDDEN = "PodForbidden"
     NAME_CONFLICT = "NameConflict"
     NO_STORAGE_CLASS = "NoStorageClass"
+    NO_GANG_SCHEDULER = "NoGangScheduler"
     CANNOT_CONTINUE = "CannotContinue"
     SUSPENDED = "Suspended"
     RESUMED = "Resumed"
+    QUEUED = "Queued"
+    ADMITTED = "Admitted"
     READY = "Ready"
     STARTING = "Starting"
     RESTARTING = "Restarting"
@@ -72,6 +77,11 @@ def is_true(status: Status, kind: ConditionType) -> bool:
 def is_finished(status: Status) -> bool:
     """Return whether the job has ended. It runs again only if its user asks for that in the spec."""
     return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
+
+
+def is_queued(status: Status) -> bool:
+    """Return whether the job waits for its gang scheduler to find room for a quorum."""
+    return is_true(status, ConditionType.QUEUED)
 
 
 def has_trained(status: Status) -> bool:

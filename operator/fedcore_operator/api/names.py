@@ -32,6 +32,8 @@ CERTIFICATES_ANNOTATION = f"{LABEL_PREFIX}certificates"
 """On every pod of a job with TLS: the coordinator's own certificate, or the trusted CA certificates for a worker."""
 QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
 """Asks Kueue to queue an object. FedCore does not support this."""
+POD_GROUP_LABEL = "scheduling.x-k8s.io/pod-group"
+"""Makes a pod a member of a PodGroup of the Coscheduling plugin."""
 OPERATOR_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "operator"}
 """Labels that the chart gives the operator's pods; network policies let pods with them in."""
 GATEWAY_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/component": "gateway"}
@@ -83,6 +85,11 @@ def claim_name(job: StoredJob) -> str:
 def state_claim_name(job: StoredJob, index: int) -> str:
     """Return the name of a worker's PersistentVolumeClaim created from ``stateClaimTemplate``."""
     return f"{job.name}-{Role.WORKER}-{index}-state"
+
+
+def pod_group_name(job: StoredJob, attempt_base: int) -> str:
+    """Return the name of the workers' PodGroup. Each start has its own, or pods that are still terminating would count as members."""
+    return f"{run_name(job)}-{attempt_base}"
 
 
 def coordinator_address(job: StoredJob) -> str:

@@ -113,6 +113,8 @@ class OperatorSettings(_Settings):
     """JSON list of network policy peers that may scrape coordinators."""
     disruption_budget: bool = True
     """Create a PodDisruptionBudget for the workers of each job."""
+    gang_scheduler: str = ""
+    """Name of a scheduler with the Coscheduling plugin, which admits a job only if its quorum fits. Empty: pods are scheduled singly."""
     metrics_monitored: bool = False
     """Prometheus scrapes coordinators, so they wait for a last scrape before they exit; see ``spec.metrics.lingerSeconds``."""
     test_namespace: str = ""

@@ -46,6 +46,7 @@ JOB_PERMISSIONS = (
     # Neither get nor patch: the response to an empty patch contains the whole Secret.
     Permission("", "secrets", ("create",)),
     Permission("policy", "poddisruptionbudgets", ("get", "create", "patch")),
+    Permission("scheduling.x-k8s.io", "podgroups", ("get", "create", "patch")),
     Permission("networking.k8s.io", "networkpolicies", ("get", "create", "patch")),
     Permission("events.k8s.io", "events", ("list", "create")),
 )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
+from fedcore_operator.api.conditions import is_queued
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, given_up_workers, worker_attempts
 from fedcore_operator.controller.suspend import is_active
@@ -16,6 +17,7 @@ from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, has_c
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies
+from fedcore_operator.resources.pod_group import add_gang_scheduler, pod_group
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
 from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
 from fedcore_operator.resources.service import service
@@ -135,6 +137,8 @@ def _apply_shared(status: Status, job: Job, settings: OperatorSettings) -> Itera
     """Yield the objects that all pods need."""
     yield Apply(service(job, status.coordinator.attempt))
     yield from map(Apply, network_policies(job, settings))
+    if status.gang_scheduler is not None:
+        yield Apply(pod_group(job, status))
     if settings.disruption_budget:
         # Two budgets on one pod block every drain, so users who have their own budget delete ours.
         is_new = status.coordinator.attempt == 1 and not status.coordinator.started
@@ -145,7 +149,7 @@ def _create_coordinator(
     status: Status, job: Job, observed: Observation, settings: OperatorSettings, input_json: str, now: datetime
 ) -> Iterator[CreatePod]:
     entry = status.coordinator
-    if status.ending is not None or entry.started or observed.pods.get(None, entry.attempt) is not None:
+    if status.ending is not None or is_queued(status) or entry.started or observed.pods.get(None, entry.attempt) is not None:
         return
     if earliest_start(None, entry.attempt, entry.not_before, observed, now) > now:
         return
@@ -165,8 +169,11 @@ def _create_workers(status: Status, job: Job, observed: Observation, settings: O
         attempt = status.attempt_base if entry is None else entry.attempt
         if (entry is not None and entry.gave_up) or observed.pods.get(index, attempt) is not None:
             continue
+        if is_queued(status) and index >= job.spec.workers.trainers:
+            continue
         if earliest_start(index, attempt, None if entry is None else entry.not_before, observed, now) <= now:
-            yield CreatePod(index, attempt, worker_pod(job, settings, images, index, attempt), state_claim(job, index))
+            pod = add_gang_scheduler(worker_pod(job, settings, images, index, attempt), job, status, index)
+            yield CreatePod(index, attempt, pod, state_claim(job, index))
 
 
 def _create_secrets(status: Status, job: Job, new_pods: tuple[CreatePod, ...]) -> Iterator[Action]:

@@ -68,7 +68,7 @@ def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGua
         return True
     # What the API server calls an invalid pod may be one that a LimitRange has changed.
     temporary = {Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT, Reason.INVALID_POD_TEMPLATE, Reason.NO_STORAGE_CLASS}
-    return accepted.reason in temporary
+    return accepted.reason in temporary | {Reason.NO_GANG_SCHEDULER}
 
 
 def dry_run_result(status: ApiStatus) -> DryRunResult | None:
@@ -82,6 +82,9 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
             return DryRunResult(Reason.VALID_NOT_DRY_RUN, status.message)  # a webhook with side effects
         case _ if _is_forbidden(status):
             return DryRunResult(Reason.POD_FORBIDDEN, status.message)
+        case _ if _is_unknown_kind(status):  # all other kinds are built into Kubernetes
+            remedy = "install scheduler-plugins, or unset the chart's jobs.gangScheduler"
+            return DryRunResult(Reason.NO_GANG_SCHEDULER, f"the cluster has no podgroups.scheduling.x-k8s.io; {remedy}")
         case 400 | 422:
             return DryRunResult(Reason.INVALID_POD_TEMPLATE, status.message)
         case _:
@@ -109,6 +112,11 @@ def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None
             "or do without the model with spec.coordinator.checkpoint.ephemeral: true",
         )
     return None
+
+
+def _is_unknown_kind(status: ApiStatus) -> bool:
+    """Return whether a CRD is missing. The answer to a creation in a namespace that is gone has the same code, but names the namespace."""
+    return status.code == 404 and ("page not found" in status.message or "could not find the requested resource" in status.message)
 
 
 def _is_forbidden(status: ApiStatus) -> bool:
@@ -229,7 +237,7 @@ def create_result(status: ApiStatus, *, owner_uid: str | None, owner_is_job: boo
             return CreateResult.BEING_DELETED if owner_is_job else CreateResult.NAME_TAKEN
         case 403 if "NamespaceTerminating" in status.causes:
             return CreateResult.NAMESPACE_GONE
-        case code if code in {400, 422} or _is_forbidden(status):
+        case code if code in {400, 422} or _is_forbidden(status) or _is_unknown_kind(status):
             return CreateResult.REFUSED
         case 404:
             return CreateResult.NAMESPACE_GONE

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.protocol.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import DeliveryStatus, ProgressStatus, ResultStatus
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_queued, remove_conditions, set_condition
 from fedcore_operator.api.job import Job
 from fedcore_operator.controller.progress import format_best, format_metrics, metric_fields, set_final_progress
 
@@ -75,6 +75,8 @@ def _end(status: Status, job: StoredJob, kind: ConditionType, reason: str, messa
     # QuorumMet keeps its last state, except that no job completes without a quorum.
     met = kind is ConditionType.COMPLETE or (quorum is not None and quorum.status == "True")
     ended = "the job has ended"
+    if is_queued(status):
+        status = remove_conditions(status, ConditionType.QUEUED)
     status = set_condition(status, kind, "True", str(reason), message, generation=job.generation, now=now)
     status = set_condition(status, ConditionType.COORDINATOR_READY, "False", Reason.FINISHED, ended, generation=job.generation, now=now)
     status = set_condition(

@@ -14,7 +14,7 @@ from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.quorum import required
 from fedcore.spec.status import MESSAGE_CHARS, Ending
-from fedcore_operator.api.conditions import ConditionType, Reason, condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.pending_pods import pending_workers
@@ -105,14 +105,16 @@ def _pending_coordinator(status: Status) -> str:
 
 def _startup_deadline(status: Status, job: Job) -> datetime | None:
     seconds = job.spec.startup_deadline_seconds
-    if not seconds or status.start_time is None or status.quorum_first_met_time is not None:
+    if not seconds or status.start_time is None or status.quorum_first_met_time is not None or is_queued(status):
         return None
     return status.start_time + timedelta(seconds=seconds)
 
 
 def _active_deadline(status: Status, job: Job) -> datetime | None:
     seconds = job.spec.active_deadline_seconds
-    return None if seconds is None or status.start_time is None else status.start_time + timedelta(seconds=seconds)
+    if seconds is None or status.start_time is None or is_queued(status):
+        return None
+    return status.start_time + timedelta(seconds=seconds)
 
 
 def _quorum_loss_deadline(status: Status, job: Job) -> datetime | None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import first_names
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, has_trained, is_finished, is_true
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, has_trained, is_finished, is_queued, is_true
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]
     return (
         *_acceptance(before, after),
         *_start_and_suspension(before, after),
+        *_queue(before, after),
         *_coordinator_restart(job, before, after),
         *_worker_restarts(job, before, after),
         *_quorum(before, after),
@@ -106,6 +107,13 @@ def _start_and_suspension(before: Status, after: Status) -> Iterator[KubeEvent]:
         yield KubeEvent("Normal", "Resumed", suspended.message)
     if after.coordinator.started and not before.coordinator.started and after.coordinator.attempt == 1:
         yield KubeEvent("Normal", "Started", f"the coordinator's address is {after.coordinator.address}")
+
+
+def _queue(before: Status, after: Status) -> Iterator[KubeEvent]:
+    queued = condition(after, ConditionType.QUEUED)
+    if queued is None or is_queued(before) == is_queued(after):
+        return
+    yield KubeEvent("Normal", "Queued", queued.message) if is_queued(after) else KubeEvent("Normal", "Admitted", queued.message)
 
 
 def _coordinator_restart(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:

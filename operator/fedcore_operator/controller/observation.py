@@ -103,6 +103,8 @@ class JobPod:
     """Index of the worker; None for the coordinator."""
     attempt: int
     created_at: datetime
+    scheduled: bool = False
+    """Whether the pod has been given a node."""
     terminated: bool = False
     """No container of the pod runs or will run again."""
     has_final_phase: bool = True
@@ -197,6 +199,7 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         index=index,
         attempt=attempt,
         created_at=parse_time(metadata["creationTimestamp"]),
+        scheduled=bool(containers) or conditions.get("PodScheduled", {}).get("status") == "True",
         terminated=all_terminated or has_final_phase,
         has_final_phase=has_final_phase,
         terminated_at=max((time for time in transitions if time), default=None),

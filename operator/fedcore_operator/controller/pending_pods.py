@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore.spec.status import REFUSED
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, is_queued, set_condition
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
@@ -51,7 +51,7 @@ def set_coordinator_ready(status: Status, job: Job, observed: Observation, now: 
             "address": names.coordinator_address(job),
             "public_key": job.coordinator_key,
         }
-        if is_active(status, job)
+        if is_active(status, job) and not is_queued(status)
         else {}
     )
     status = status.model_copy(update={"coordinator": entry.model_copy(update={"ready": ready, **pod_fields})})
@@ -65,6 +65,8 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
     starting = Reason.STARTING if entry.last_exit is None else Reason.RESTARTING
     if not is_active(status, job):
         return Reason.STARTING, "the job is suspended" if job.spec.suspend else "the job has not started"
+    if is_queued(status):
+        return Reason.QUEUED, f"{name} is created when the job is admitted"
     if pod is None:
         failure = next((failure for failure in observed.create_failures if failure.holds_up(None, entry.attempt)), None)
         if failure is not None:

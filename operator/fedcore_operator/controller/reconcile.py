@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, has_trained, is_finished, is_true, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, has_trained, is_finished, is_queued, is_true, set_condition
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.actions import DeleteJob, plan_actions
 from fedcore_operator.controller.admission import ignore_change, is_accepted, reject, set_accepted
@@ -25,6 +25,7 @@ from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.heartbeat import next_heartbeat, set_heartbeat, without_heartbeat
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
 from fedcore_operator.controller.progress import set_progress
+from fedcore_operator.controller.queueing import admit, dequeue, describe_queue, enqueue
 from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, restart_coordinator, restart_workers, worker_attempts
 from fedcore_operator.controller.scale_down import remove_workers
@@ -110,8 +111,8 @@ def _continue(job: Job, observed: Observation, settings: OperatorSettings, now: 
     """Decide about a job that has ended and asks for more. It keeps its result until its new pods are accepted."""
     status = set_accepted(job.status, job, observed, settings, now).model_copy(update={"observed_generation": job.generation})
     if is_accepted(status, job):
-        reopened = replace(job, status=reopen(status, job, observed, current_images(job, settings), now))
-        decision = reconcile(reopened, observed, settings, now)
+        status = enqueue(reopen(status, job, observed, current_images(job, settings), now), job, settings, now)
+        decision = reconcile(replace(job, status=status), observed, settings, now)
         return replace(decision, events=(continued_event(job), *decision.events))
     events = rejected_job_events(job.status, status)
     accepted = condition(status, ConditionType.ACCEPTED)
@@ -138,23 +139,26 @@ def _next_status(status: Status, job: Job, observed: Observation, settings: Oper
     status = start(status, job, settings, now)
     if not is_active(status, job):
         return _inactive_status(status, job, observed, now)
+    if job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED):
+        status = enqueue(status, job, settings, now)
+    status = admit(status, job, observed, now)  # before restarts, since a worker that has ended had a node too
     status = restart_coordinator(status, job, observed, now)
     if is_finished(status):
         return count_workers(status, job, observed, now)
     for step in (restart_workers, remove_workers, count_workers, set_progress, set_quorum, request_end, fail_overdue_job):
         status = step(status, job, observed, now)
-    return status if is_finished(status) else set_coordinator_ready(status, job, observed, now)
+    return status if is_finished(status) else describe_queue(set_coordinator_ready(status, job, observed, now), job, observed, now)
 
 
 def _inactive_status(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status of a job that should have no pods, because it is suspended or not accepted yet."""
-    status = count_workers(status, job, observed, now)
+    status = count_workers(dequeue(status), job, observed, now)
     status = set_coordinator_ready(status, job, observed, now)
     message = "the job is suspended" if job.spec.suspend else "the job has not started"
     return set_condition(status, ConditionType.QUORUM_MET, "False", Reason.NOT_STARTED, message, generation=job.generation, now=now)
 
 
-def phase(status: Status) -> Literal["Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed"]:
+def phase(status: Status) -> Literal["Pending", "Suspended", "Queued", "Starting", "Running", "Degraded", "Succeeded", "Failed"]:
     """Return the phase for this status, which still has the previous one. It is for display only; no action depends on it."""
     if is_true(status, ConditionType.FAILED):
         return "Failed"
@@ -162,6 +166,8 @@ def phase(status: Status) -> Literal["Pending", "Suspended", "Starting", "Runnin
         return "Succeeded"
     if is_true(status, ConditionType.SUSPENDED):
         return "Suspended"
+    if is_queued(status):
+        return "Queued"
     if is_true(status, ConditionType.QUORUM_MET):
         return "Running"
     if has_trained(status):

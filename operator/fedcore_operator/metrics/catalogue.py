@@ -8,7 +8,7 @@ from __future__ import annotations
 from fedcore._util.process.metrics import BUILD_INFO, OPERATIONS, Label, counter, gauge, histogram
 from fedcore.protocol.reasons import EndReason
 
-_PHASES = ("Pending", "Suspended", "Starting", "Running", "Degraded", "Succeeded", "Failed")
+_PHASES = ("Pending", "Suspended", "Queued", "Starting", "Running", "Degraded", "Succeeded", "Failed")
 _VERBS = ("get", "list", "create", "update", "patch", "delete")
 _JOB = (Label("namespace"), Label("federatedjob"))
 REASONS = tuple(str(reason) for reason in EndReason if reason is not EndReason.INTERRUPTED)

@@ -16,6 +16,7 @@ from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
+from fedcore_operator.resources.pod_group import choose_scheduler, pod_group
 from fedcore_operator.resources.project import add_project, shipped_weights
 from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
 from fedcore_operator.resources.template_merge import strategic_merge
@@ -205,8 +206,8 @@ def worker_pod(job: Job, settings: OperatorSettings, images: Images, index: int,
 def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
     """Return one manifest of each kind that the job will need: the API server's dry run of them decides whether the job is accepted.
 
-    These are the coordinator's pod, a worker's pod for each distinct set of data entries, and the claims of the checkpoint volume and of a
-    worker's state.
+    These are the coordinator's pod, a worker's pod for each distinct set of data entries, the claims of the checkpoint volume and of a
+    worker's state, and the PodGroup for a gang scheduler.
     """
     images = resolve_images(job, settings)
     coordinator = coordinator_pod(job, settings, images, job.status.coordinator.attempt, job_input(job, (), None))
@@ -214,6 +215,7 @@ def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, .
         coordinator,
         *(worker_pod(job, settings, images, index, job.status.attempt_base) for index in distinct_workers(job)),
         *(claim for claim in (checkpoint_claim(job, settings, coordinator), state_claim(job, 0)) if claim is not None),
+        *([] if choose_scheduler(job, settings) is None else [pod_group(job, job.status)]),
     )
 
 

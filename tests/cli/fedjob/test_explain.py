@@ -68,13 +68,14 @@ def test_every_reason_of_a_condition_has_words(reason):
         Reason.VALID: running(),
         Reason.VALID_NOT_DRY_RUN: running(),
         Reason.RESUMED: running(("Suspended", "False", reason, "")),
+        Reason.ADMITTED: running(("Queued", "False", reason, "")),
         Reason.READY: running(),
         Reason.ENOUGH: running(),
         Reason.FINISHED: failed("QuorumLost"),
         Reason.SUSPENDED: job(VALID, ("Suspended", "True", reason, "pods are deleted"), spec={"suspend": True}),
     }
     refused = {Reason.INVALID_JOB, Reason.INVALID_POD_TEMPLATE, Reason.JOB_FORBIDDEN, Reason.POD_FORBIDDEN, Reason.NAME_CONFLICT}
-    refused |= {Reason.NO_STORAGE_CLASS}
+    refused |= {Reason.NO_STORAGE_CLASS, Reason.NO_GANG_SCHEDULER}
     about = ConditionType.QUORUM_MET if reason in {Reason.BELOW_QUORUM, Reason.NOT_STARTED, Reason.COORDINATOR_UNREACHABLE} else None
     if reason in refused:
         text = told(accepted("False", reason))
@@ -133,7 +134,7 @@ def test_events_of_the_operator_are_all_known():
     posted = set(re.findall(r'Event\("\w+", "(\w+)"', source))
     by_status = {"NotAccepted", "Suspended", "Resumed", "Started", "CoordinatorRestarted", "WorkerRestarted", "WorkerDisrupted"}
     by_status |= {"PodCreateFailed", "WorkerGaveUp", "BelowQuorum", "QuorumRegained", "RoundCompleted", "Continued"}
-    by_status |= {"ModelDelivered", "ModelNotDelivered"}
+    by_status |= {"ModelDelivered", "ModelNotDelivered", "Queued", "Admitted"}
     assert posted - by_status == {"RestartedFromRoundOne"}
 
 
@@ -277,6 +278,32 @@ def test_what_is_said(raw, pods, events, words):
     assert "{" not in text
     assert ".." not in text
     assert "None" not in text
+
+
+@pytest.mark.parametrize(
+    ("placed", "said"),
+    [
+        pytest.param(2, True, id="below the quorum"),
+        pytest.param(3, False, id="a quorum fits"),
+        pytest.param(0, False, id="nothing is held"),
+    ],
+)
+def test_it_says_that_a_job_holds_resources_in_vain(placed, said):
+    pods = [up(index) if index < placed else unschedulable(index) for index in range(4)]
+    text = told(running(phase="Starting", quorumFirstMetTime=None), [up(), *pods])
+    assert (f"It holds the resources of {placed} workers and cannot start" in text) is said
+    assert ("jobs.gangScheduler" in text) is said
+
+
+def test_a_queued_job_has_no_deadline_and_may_lack_its_scheduler():
+    raw = job(VALID, ("Queued", "True", "Queued", "3 Insufficient nvidia.com/gpu"), phase="Queued", startTime=ago(90), gangScheduler="gang")
+    raw["status"]["conditions"][1]["lastTransitionTime"] = ago(90)
+    text = told(raw, [unschedulable(index) for index in range(4)])
+    assert text.startswith("Job mnist has been queued for 90 s: ")
+    assert "Insufficient nvidia.com/gpu" in text
+    assert "StartupDeadlineExceeded" not in text
+    assert "scheduler gang runs" not in text
+    assert "scheduler gang runs" in told(raw, [{**pod(index), "spec": {}} for index in range(4)])
 
 
 def test_a_complete_job_leaves_nothing_to_do():

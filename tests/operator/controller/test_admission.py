@@ -94,6 +94,7 @@ def test_set_accepted(changes, observed, expected):
         pytest.param(ApiStatus(409), "other", True, CreateResult.BEING_DELETED, id="of an earlier job of this name"),
         pytest.param(ApiStatus(409), "other", False, CreateResult.NAME_TAKEN, id="of another owner"),
         pytest.param(ApiStatus(409), None, False, CreateResult.NAME_TAKEN, id="without an owner"),
+        pytest.param(ApiStatus(404, "404 page not found"), None, False, CreateResult.REFUSED, id="CRD was deleted"),
         pytest.param(ApiStatus(404), None, False, CreateResult.NAMESPACE_GONE, id="namespace was deleted"),
         pytest.param(ApiStatus(403, causes=("NamespaceTerminating",)), None, False, CreateResult.NAMESPACE_GONE, id="being deleted"),
         pytest.param(ApiStatus(403, "exceeded quota"), None, False, CreateResult.REFUSED, id="quota"),

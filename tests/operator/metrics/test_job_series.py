@@ -39,7 +39,7 @@ def test_a_running_job():
     found = samples(make_job(status=status))
     phases = {labels[0]: value for (metric, labels), value in found.items() if metric is metrics.JOB_PHASE}
     assert {phase for phase, value in phases.items() if value} == {"Running"}
-    assert len(phases) == 7
+    assert len(phases) == 8
     assert {key: value for key, value in found.items() if key[0] not in {metrics.JOB_PHASE, metrics.JOB_PODS}} == {
         (metrics.JOB_INFO, ("my.task:make", "aimd")): 1,
         (metrics.JOB_TARGET_ROUNDS, ()): 20,
@@ -134,7 +134,7 @@ def test_jobs_by_namespace_and_phase():
     ]
     found = {labels: value for _, labels, value in phase_samples(jobs)}
     assert {labels: value for labels, value in found.items() if value} == {("ns", "Running"): 2, ("b", "Pending"): 1}
-    assert len(found) == 14, "every phase of both namespaces"
+    assert len(found) == 16, "every phase of both namespaces"
     assert list(phase_samples([])) == []
 
 
