@@ -1,7 +1,7 @@
 """Measure the transferred bytes with a relay between workers and coordinator: ``python -m bench wire``.
 
-The result includes calls and headers from the start of the first round to the end of the job. It is relative to the size of the
-parameters: one model per worker and round, in each direction.
+The result includes all calls and headers of the job. It is relative to the size of the parameters: one model per worker and round in
+each direction, and the upload of the initial weights.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from urllib.parse import urlsplit, urlunsplit
 from bench.control import PIECE
 from bench.figures import machine, tell
 from bench.job import ECHO, echo_job, make_certificate, start_coordinator, start_workers
-from fedcore.protocol.events import RoundOpened
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -78,22 +77,20 @@ def measure_wire(workers: int, megabytes: float, *, tls: bool, entrypoint: str =
         between = stack.enter_context(relay(place.port or 0))
         through = urlunsplit(place._replace(netloc=f"{place.hostname}:{between.port}"))
         stack.enter_context(start_workers(coordinator, workers, through, entrypoint))
-        coordinator.wait_for(RoundOpened, 300, round=1)
-        up, down = between.up, between.down
         coordinator.finish()
-        up, down = between.up - up, between.down - down
-    needed = ROUNDS * workers * int(megabytes * 1e6 / 4) * 4
-    tell(f"wire {workers} x {megabytes:g} MB: up {up / needed:.5f}, down {down / needed:.5f} times the parameters")
+    model = int(megabytes * 1e6 / 4) * 4
+    up, down = between.up / ((ROUNDS * workers + 1) * model), between.down / (ROUNDS * workers * model)
+    tell(f"wire {workers} x {megabytes:g} MB: up {up:.5f}, down {down:.5f} times the parameters")
     return {
         "bench": "wire",
         "workers": workers,
         "mb": megabytes,
         "tls": tls,
         "rounds": ROUNDS,
-        "up_bytes": up,
-        "down_bytes": down,
-        "parameter_bytes": needed,
-        "up_ratio": round(up / needed, 5),
-        "down_ratio": round(down / needed, 5),
+        "up_bytes": between.up,
+        "down_bytes": between.down,
+        "model_bytes": model,
+        "up_ratio": round(up, 5),
+        "down_ratio": round(down, 5),
         **machine(),
     }
