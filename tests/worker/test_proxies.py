@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 import ssl
 import threading
 from contextlib import closing, contextmanager
@@ -144,6 +145,10 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(coor
 
 def logged(proxy):
     """Return the method and status of each request for an upload in nginx's log."""
+    # nginx logs a request after its response. It has one thread, so it has done that when it answers the next one.
+    with socket.create_connection(("127.0.0.1", proxy.port)) as connection:
+        connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert connection.recv(1)
     return re.findall(r'"(\w+) /v1/uploads/\S+ \S+" (\d+)', (proxy.folder / "access.log").read_text())
 
 
