@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from bench.against import measure_against
 from bench.heart import measure_heart
 from bench.latency import measure_latency
+from bench.line_coverage import measure_coverage
 from bench.masks import measure_masks
 from bench.memory import measure_memory, measure_soak
 from bench.resume import measure_resume
@@ -83,6 +84,10 @@ def parser() -> argparse.ArgumentParser:
     latency.add_argument("--plain", action="store_true", help="without secure aggregation")
     latency.add_argument("--rounds", type=int, default=8, help="number of rounds in each run (8)")
     latency.add_argument("--pairs", type=int, default=5, help="number of pairs of runs (5)")
+
+    coverage = benches.add_parser("coverage", help="duration of a command such as .ci/run, and the statements of the product that it runs")
+    coverage.add_argument("checkout", type=Path, help="folder of this or another checkout, in which the command runs")
+    coverage.add_argument("command", nargs="+", help="the command, after --")
 
     lora = benches.add_parser("lora", help="transferred bytes of a transformer with LoRA, relative to the trained weights")
     lora.add_argument("--workers", type=int, default=2)
@@ -186,6 +191,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "latency":
             link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain}
             return measure_latency(given.checkout, given.workers, given.mb, **link, rounds=given.rounds, pairs=given.pairs)
+        case "coverage":
+            return measure_coverage(given.checkout, given.command)
         case "masks":
             return measure_masks(given.workers, given.mb, given.repeats, given.flower)
         case "lora":
