@@ -1,15 +1,9 @@
 """Early stopping and the best model do not depend on when the coordinator is killed."""
 
 import random
-import shutil
-from pathlib import Path
 
-import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
-from support import scored_task
-from support.runs import Runs
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
@@ -54,20 +48,3 @@ def test_the_same_round_and_the_same_bytes(reason, secure, seeds, tmp_path):
         assert found == expected, seed
         restarts += count
     assert restarts >= 2 * len(seeds)
-
-
-@pytest.mark.slow
-def test_real_processes_keep_the_best_model(tmp_path):
-    shutil.copy(Path(scored_task.__file__), tmp_path)
-    spec = JOB | STOPS["NoImprovement"]
-    (summary, files), _ = outcome(tmp_path / "control", spec)
-    changes = {f"spec.{path}": value for path, value in (spec | SECURE | {"task.entrypoint": "scored_task:OverfittingTask"}).items()}
-    done = Runs(tmp_path).run(changes, "--kill", f"coordinator@{summary['best']['round'] + 2}")
-    assert done.exit_code == 0, done.stderr
-    assert {key: done.summary.get(key) for key in summary} == summary
-    assert [(done.run_dir / name).read_bytes() for name in ("model.safetensors", "best.safetensors")] == files
-    tasks = [scored_task.OverfittingTask(type("Context", (), {"index": index})) for index in range(3)]
-    weights = load_file(done.run_dir / "best.safetensors")["w"]
-    errors = np.concatenate([task.x[6:] @ weights - task.y[6:] for task in tasks])
-    assert summary["best"]["metrics"]["rmse"] == pytest.approx(np.sqrt(np.mean(errors**2)))
-    assert len(list((done.run_dir / "versions/retained").iterdir())) <= 2

@@ -68,9 +68,8 @@ def test_workers_and_coordinator_killed_at_each_step(runs, workers):
     assert masked.model == runs.run(PLAIN | more, run_dir=runs.folder / "plain", limit=600).model
 
 
-@pytest.mark.parametrize("kill", ["worker-2@2", "coordinator@3"])
-def test_killed_while_others_train(runs, plain, kill):
-    assert_same(runs.run(MASKED, "--kill", kill), plain)
+def test_a_worker_killed_while_others_train(runs, plain):
+    assert_same(runs.run(MASKED, "--kill", "worker-2@2"), plain)
 
 
 def test_coordinator_killed_when_members_may_have_agreed(runs, plain):

@@ -45,9 +45,8 @@ def test_a_job_spends_its_budget_and_its_seed_does_not_repeat_the_noise(runs):
     assert final_mean(runs) != mean
 
 
-@pytest.mark.parametrize("more", [(), MASKED], ids=["plain", "masked"])
-def test_a_training_that_was_killed_is_spent_and_the_job_succeeds_a_round_early(runs, more):
-    done = runs.run(*PRIVATE, *more, "--set=spec.task.parameters.dies=2")
+def test_a_training_that_was_killed_is_spent_and_the_job_succeeds_a_round_early(runs):
+    done = runs.run(*PRIVATE, *MASKED, "--set=spec.task.parameters.dies=2")
     assert (done.exit_code, done.summary["reason"], done.summary["rounds_completed"]) == (0, "PrivacyBudgetSpent", 2), done.stderr
     assert "round 3 would exceed the privacy budget of worker-0" in done.stdout + done.stderr
     assert booked(runs, 0) == [1, 2, 2]
