@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.cluster.availability import prepare_apiserver, prepare_cluster
 from tests.cluster.cluster import find_kept, start_kept, stop_kept
 from tests.cluster.errors import ClusterError, Unavailable
-from tests.cluster.images import TEST_IMAGES, archive, is_archived, node_images
+from tests.cluster.images import node_images
 from tests.cluster.slots import leftovers
 
 DEFAULT_NODES = 3
@@ -64,20 +64,11 @@ def _build() -> int:
             prepare_apiserver()
             return 0
         prepare_cluster()
-        for name in TEST_IMAGES:
-            if name != "worker" and not is_archived(name):  # that with PyTorch is built by the long tests that need it
-                _build_image(name)
         node_images()
     except Unavailable as reason:
         print(f"no test cluster: {reason}", file=sys.stderr)
         return 1 if os.environ.get("CI") else 0
     return 0
-
-
-def _build_image(name: str) -> None:
-    started = time.monotonic()
-    archive(name)
-    print(f"image {name} built in {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
 
 
 def _parser() -> argparse.ArgumentParser:

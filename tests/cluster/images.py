@@ -72,7 +72,11 @@ def node_images(*, torch: bool = False) -> Path:
 
     The worker with PyTorch is there on request only, as it takes minutes to build.
     """
-    return image_store([*(archive(name) for name in TEST_IMAGES if torch or name != "worker"), base_archive(PROMETHEUS)])
+    names = [name for name in TEST_IMAGES if torch or name != "worker"]
+    if not any(map(is_archived, names)):  # before the builds, since the tests of `make images` need their layers
+        with storage() as buildah:
+            prune_layers(buildah, {reference(one) for one in TEST_IMAGES} | {one.reference for _, one in TEST_IMAGES.values()})
+    return image_store([*map(archive, names), base_archive(PROMETHEUS)])
 
 
 def archive(name: str) -> Path:
@@ -98,7 +102,6 @@ def archive(name: str) -> Path:
             except subprocess.CalledProcessError as error:
                 raise ClusterError(f"image {reference(name)} cannot be built") from error
             _push(reference(name), path, buildah)
-            prune_layers(buildah, {reference(one) for one in TEST_IMAGES} | {one.reference for _, one in TEST_IMAGES.values()})
         prune_archives(_folder(), name)
     return path
 
