@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,18 @@ class Kubernetes:
     def get(self, *arguments: str) -> Any:
         """``kubectl get ... -o json``, parsed."""
         return json.loads(self.kubectl("get", *arguments, "--output=json"))
+
+    def poll_job(self, namespace: str, name: str) -> Any:
+        """Return a FederatedJob like `get`, but without starting kubectl, which would take a quarter of a core while a test waits."""
+        return self._custom_objects.get_namespaced_custom_object(
+            "fedcore.dev", "v1alpha1", namespace, "federatedjobs", name, _request_timeout=PATIENCE
+        )
+
+    @cached_property
+    def _custom_objects(self) -> Any:
+        from kubernetes import client, config  # `python -m tests.cluster` runs without this package
+
+        return client.CustomObjectsApi(config.new_client_from_config(str(self.kubeconfig)))
 
     def apply(self, *objects: Manifest, namespace: str = "default") -> None:
         """Apply objects on the server's side; unknown fields are errors."""

@@ -69,7 +69,7 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
             f"--hostname-override={machine.name}",
             f"--service-cluster-ip-range={SERVICES}",
             f"--health-port={POLICIES_HEALTH_PORT}",
-            "--iptables-sync-period=5s",
+            "--iptables-sync-period=30s",  # it also follows every change; a pass starts dozens of processes
         ],
     )
     url = f"http://{addresses.node(number)}:{POLICIES_HEALTH_PORT}/healthz"

@@ -99,7 +99,7 @@ class Job:
         seen: list[Status] = []
 
         def look() -> bool:
-            seen[:] = [self.status()]
+            seen[:] = [Status.model_validate(self.cluster.poll_job(self.namespace, self.name).get("status") or {})]
             return bool(ready(seen[0]))
 
         try:
