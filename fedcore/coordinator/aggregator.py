@@ -43,13 +43,13 @@ if TYPE_CHECKING:
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.aggregation.tensors.validation import ReadAt
     from fedcore.aggregation.transforms.transform import Transform
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
-    from fedcore.protocol.messages import Compression
     from fedcore.spec import Spec
 
 
@@ -372,10 +372,12 @@ class Aggregator:
             return calls[0]  # run it in the caller's thread, which is faster than a handoff
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
 
-    def _write_rounded(self, version: int, kind: Compression, finish: Callable[[Write], Checked], write: Write) -> Checked:
+    def _write_rounded(self, version: int, layout: Layout, finish: Callable[[Write], Checked], write: Write) -> Checked:
+        """Quantize the new global model that ``finish`` writes with this layout, and store its delta."""
         assert self.base is not None
+        assert self._download is not None
         with self._versions.step_path(version).open("wb") as step:
-            rounder = StepRounder(self.base, kind, write, lambda part: step.writelines([part]))
+            rounder = StepRounder(self.base, layout, self._download, write, lambda part: step.writelines([part]))
             finish(rounder.write)
         return rounder.finish()
 
@@ -405,13 +407,14 @@ class Aggregator:
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None]
     ) -> tuple[StoredVersion, float]:
         """Add the last updates and write the checkpoint. Return the checkpoint, and the monotonic time at which aggregation ended."""
-        aggregation, summed = self._aggregation, 0.0
+        aggregation, base, summed = self._aggregation, self.base, 0.0
         assert aggregation is not None
+        assert base is not None
 
         def write_body(write: Write, write_state: Write) -> Checked:
             nonlocal summed
             finish = partial(aggregation.finish, write_state=write_state if self._algorithm.keeps_state else None, last=last)
-            checked = finish(write) if self._download is None else self._write_rounded(version, self._download, finish, write)
+            checked = finish(write) if self._download is None else self._write_rounded(version, base.layout, finish, write)
             summed = time.monotonic()
             return checked
 

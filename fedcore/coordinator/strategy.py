@@ -197,11 +197,11 @@ class StrategyAggregator(Aggregator):
         def write_body(write: Write, write_state: Write) -> Checked:
             # The first model has no predecessor, and the result of Done is not rounded: workers download these in full.
             if self._download is None or version == 0 or notes.done is not None:
+                self._versions.step_path(version).unlink(missing_ok=True)  # an earlier attempt at this round may have left one
                 written = _write_model(checked, model[: checked.layout.header_bytes], model, write)
             else:
-                assert self.base is not None
-                header = memoryview(self.base.layout.encode())  # a delta does not change the header
-                written = self._write_rounded(version, self._download, partial(_write_model, checked, header, model), write)
+                header = memoryview(checked.layout.encode())
+                written = self._write_rounded(version, checked.layout, partial(_write_model, checked, header, model), write)
             write_state(own)
             return written
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import xxhash
 
 from fedcore._util.process.log import log_event
-from fedcore.aggregation.codecs.quantization import apply_step, packed_size
-from fedcore.aggregation.tensors.errors import WeightsFormatError
+from fedcore.aggregation.codecs.quantization import apply_step, saved_bytes
+from fedcore.aggregation.tensors.errors import InvalidHeaderError, WeightsFormatError
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.protocol.messages import STEP_SUFFIX
 from fedcore.worker.errors import ModelGoneError
@@ -59,14 +60,15 @@ class Versions:
         if base.step is None or before.version + 1 != base.version:
             return None
         layout = Layout.from_header(kept[: header_size(kept[:PREFIX_BYTES])])
+        if (size := base.bytes - saved_bytes(layout, base.step)) <= 0:  # a strategy's result need not have the same tensors
+            return None
         try:
-            step = self._session.download(
-                base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": packed_size(layout, base.step)})
-            )
+            step = self._session.download(base.model_copy(update={"href": base.href + STEP_SUFFIX, "bytes": size}))
         except ModelGoneError:
             return None
-        file = apply_step(layout, kept, memoryview(step), base.step)
-        if xxhash.xxh3_128_hexdigest(file) == base.id:
-            return file
+        with suppress(InvalidHeaderError):
+            file = apply_step(layout, kept, memoryview(step), base.step)
+            if xxhash.xxh3_128_hexdigest(file) == base.id:
+                return file
         log_event("step_unusable", version=base.version)
         return None

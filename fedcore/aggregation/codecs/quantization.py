@@ -4,7 +4,8 @@ The delta is quantized rather than the weights, because most steps are much smal
 added to the next update (error feedback, see `Quantization`), so small changes are delayed but not lost.
 
 Downloads can be deltas too. In that case the new global model itself is quantized (`StepRounder`), so that every worker has the same bytes
-whether it downloaded the model or its delta.
+whether it downloaded the model or its delta. Such a delta is the new file with its trained tensors packed. It has the header and all other
+tensors in full, because those of a strategy's request can change from round to round.
 
 References
 ----------
@@ -15,16 +16,17 @@ Karimireddy, Rebjock, Stich and Jaggi, Error Feedback Fixes SignSGD and other Gr
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedcore.aggregation.codecs.codec import Codec
-from fedcore.aggregation.tensors.dtypes import DTYPES, DtypeKind, dtype_of, view_values
-from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of, view_values
+from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
 from fedcore.aggregation.tensors.model_file import VersionWriter
-from fedcore.aggregation.tensors.roles import TensorRole
+from fedcore.aggregation.tensors.safetensors_header import Layout, header_size
+from fedcore.aggregation.tensors.update import is_trained
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,7 +35,6 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, Write
-    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.aggregation.tensors.update import Update
     from fedcore.aggregation.tensors.validation import Checked
     from fedcore.protocol.messages import Compression
@@ -64,6 +65,10 @@ class _Piece:
         """Return a view of this piece's values in a complete file, as unsigned integer bits of shape (n,)."""
         return view_values(layout, file, layout.tensors[self.index], self.start, self.count)
 
+    def find_in(self, other: Layout, own: Layout) -> _Piece:
+        """Return the same values in another file, which may store its tensors in a different order."""
+        return replace(self, index=other.indices[own.tensors[self.index].name])
+
     def size(self, kind: Compression) -> int:
         """Return the number of bytes that are sent."""
         if not self.packed:
@@ -74,7 +79,7 @@ class _Piece:
 def _pieces(layout: Layout, kind: Compression) -> Iterator[_Piece]:
     for index, tensor in enumerate(layout.tensors):
         dtype = dtype_of(tensor)
-        packed = dtype.kind is DtypeKind.FLOAT and layout.role(tensor.name) is TensorRole.TRAINED and (kind == "int8" or dtype.size > 2)
+        packed = is_trained(layout, tensor) and (kind == "int8" or dtype.size > 2)
         for start in range(0, tensor.values, _PIECE_VALUES):
             yield _Piece(index, start, min(_PIECE_VALUES, tensor.values - start), dtype, packed)
 
@@ -82,6 +87,11 @@ def _pieces(layout: Layout, kind: Compression) -> Iterator[_Piece]:
 def packed_size(layout: Layout, kind: Compression) -> int:
     """Return the length in bytes of every packed update of a model."""
     return sum(piece.size(kind) for piece in _pieces(layout, kind))
+
+
+def saved_bytes(layout: Layout, kind: Compression) -> int:
+    """Return how much shorter a download is as a delta than as a complete file. It depends only on the trained tensors."""
+    return layout.data_bytes - packed_size(layout, kind)
 
 
 def _round(change: NDArray[np.float64], kind: Compression) -> bytes:
@@ -195,22 +205,26 @@ class StepRounder:
     Parameters
     ----------
     base : BaseVersion
-        The previous global model, which has the same tensors.
+        The previous global model.
+    layout : Layout
+        The tensors of the new one. It has the same trained tensors as ``base``; the others may differ.
     kind : str
         See `Compression`.
     write_version, write_step : callable
-        Receive the quantized model, and the delta in the format of an upload.
+        Receive the quantized model, and the delta: the new header, followed by the tensors in the format of an upload.
     """
 
-    def __init__(self, base: BaseVersion, kind: Compression, write_version: Write, write_step: Write) -> None:
+    def __init__(self, base: BaseVersion, layout: Layout, kind: Compression, write_version: Write, write_step: Write) -> None:
         self._base = base
         self._kind = kind
-        self._version = VersionWriter(base.layout, write_version)
+        self._version = VersionWriter(layout, write_version)
+        self._layout = self._version.layout
         self._write_step = write_step
-        self._header_left = self._version.layout.header_bytes
+        self._header_left = self._layout.header_bytes
         self._rest = bytearray()
-        self._pieces = _pieces(base.layout, kind)
+        self._pieces = _pieces(layout, kind)
         self._next = next(self._pieces, None)
+        write_step(memoryview(layout.encode()))
 
     def write(self, part: memoryview) -> None:
         """Consume the next bytes of the unquantized global model.
@@ -228,11 +242,11 @@ class StepRounder:
             new = np.frombuffer(sent, piece.dtype.unsigned)
             if piece.packed:
                 with np.errstate(all="ignore"):
-                    old = piece.read(self._base)
+                    old = piece.find_in(self._base.layout, self._layout).read(self._base)
                     sent = memoryview(_round(piece.dtype.subtract(new, old), self._kind))
                     new = _move(old, sent, piece, self._kind)
                 if not np.isfinite(piece.dtype.subtract(new, old)).all():
-                    raise InvalidResultError(f"tensor {self._base.layout.tensors[piece.index].name!r} is too large for transport.download")
+                    raise InvalidResultError(f"tensor {self._layout.tensors[piece.index].name!r} is too large for transport.download")
             self._write_step(sent)
             self._version.append(piece.index, new)
             self._next = next(self._pieces, None)
@@ -242,11 +256,24 @@ class StepRounder:
         return self._version.finish()
 
 
-def apply_step(layout: Layout, base: bytes, step: memoryview, kind: Compression) -> bytearray:
-    """Return the next global model's file, given the previous file with this layout and a delta of `packed_size` bytes."""
-    file = bytearray(layout.encode())
+def apply_step(before: Layout, base: bytes, step: memoryview, kind: Compression) -> bytearray:
+    """Return the next global model's file, given the previous file ``base`` with the layout ``before``, and the delta.
+
+    Raises
+    ------
+    InvalidHeaderError
+        The delta's header is damaged, or does not fit the previous file.
+    """
+    file = bytearray(step[: header_size(step)])
+    layout, step = Layout.from_header(file), step[len(file) :]
+    if _trained_tensors(layout) != _trained_tensors(before) or step.nbytes != packed_size(layout, kind):
+        raise InvalidHeaderError("the delta does not fit the previous global model")
     for piece in _pieces(layout, kind):
         sent, step = step[: piece.size(kind)], step[piece.size(kind) :]
         with np.errstate(all="ignore"):
-            file += _move(piece.view(layout, memoryview(base)), sent, piece, kind).data if piece.packed else sent
+            file += _move(piece.find_in(before, layout).view(before, memoryview(base)), sent, piece, kind).data if piece.packed else sent
     return file
+
+
+def _trained_tensors(layout: Layout) -> set[tuple[str, str, tuple[int, ...]]]:
+    return {(tensor.name, tensor.dtype, tensor.shape) for tensor in layout.tensors if is_trained(layout, tensor)}

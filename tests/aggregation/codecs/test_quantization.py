@@ -4,7 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.numpy import load
 
-from fedcore.aggregation.codecs.quantization import Quantization, StepRounder, Unpacker, apply_step, packed_size
+from fedcore.aggregation.codecs.quantization import Quantization, StepRounder, Unpacker, apply_step, packed_size, saved_bytes
+from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.model_file import BaseVersion
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 
@@ -77,10 +78,15 @@ def test_a_step_gives_the_rounded_version_to_the_last_bit(files, kind):
     base = BaseVersion(files.checked(before), files.read_at(before))
     computed = memoryview(base.layout.encode() + files.pack(new)[base.layout.header_bytes :])
     version, step = bytearray(), bytearray()
-    rounder = StepRounder(base, kind, version.extend, step.extend)
+    rounder = StepRounder(base, base.layout, kind, version.extend, step.extend)
     for start in range(0, len(computed), 99):
         rounder.write(computed[start : start + 99])
     assert apply_step(base.layout, before, memoryview(step), kind) == version
-    assert step == pack(kind, base.layout, memoryview(before), memoryview(files.pack(new))), "as an upload, also beside infinity"
+    upload = pack(kind, base.layout, memoryview(before), memoryview(files.pack(new)))
+    assert step == base.layout.encode() + upload, "as an upload, also beside infinity"
+    assert len(step) == len(version) - saved_bytes(base.layout, kind)
+    for damaged in (step[:-1], step.replace(b'"w"', b'"v"', 1), b"\xff" * 8 + step[8:]):
+        with pytest.raises(InvalidHeaderError):
+            apply_step(base.layout, before, memoryview(damaged), kind)
     for name, values in load(bytes(version)).items():
         np.testing.assert_allclose(values, new[name], atol=0.01 / 240)
