@@ -561,8 +561,6 @@ spec:
                   rule: has(self.metric) || !(has(self.mode) || has(self.target) || has(self.patience))
                 - message: set mode to max or min for this metric
                   rule: '!has(self.metric) || has(self.mode) || self.metric in [''accuracy'', ''roc_auc'', ''auc'', ''average_precision'', ''f1'', ''dice'', ''r2'', ''precision'', ''recall'', ''perplexity'', ''rmse'', ''loss'', ''calibration'', ''test_accuracy'', ''test_roc_auc'', ''test_auc'', ''test_average_precision'', ''test_f1'', ''test_dice'', ''test_r2'', ''test_precision'', ''test_recall'', ''test_perplexity'', ''test_rmse'', ''test_loss'', ''test_calibration'']'
-                - message: target and patience need everyRounds above 0
-                  rule: self.everyRounds > 0 || !(has(self.target) || has(self.patience))
                 - message: minDelta needs patience
                   rule: has(self.patience) || !has(self.minDelta)
               aggregation:
@@ -1034,6 +1032,10 @@ spec:
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.privacy))'
+            - message: 'evaluation.target cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
+              rule: '!(has(self.evaluation.target) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
+            - message: 'evaluation.patience cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
+              rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
             - message: 'evaluation.baselines cannot be used with task.script: it currently needs to create the task a second time, but a second run of a script would overwrite the files of the first; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.task.script))'
           status:

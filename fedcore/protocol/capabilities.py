@@ -27,7 +27,11 @@ class Capability(Enum):
     BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
     PLAIN_AGGREGATE = "an aggregate to step towards"
     TRAIN_ONLY = "all replies to come from train"
-    MODEL_ONLY = "requests that consist of only the model"
+    REPEATABLE = "requests that a client can repeat on its own"
+    ROUNDED_MODEL = "to round the global model"
+    PRIVATE_STEPS = "a task that FedCore can add noise to"
+    EARLY_STOP = "to stop training after an evaluation"
+    OWN_REPLY = "each client to send its own reply"
     LOCAL_NOISE = "workers that add noise themselves"
     EXACT_METRICS = "to publish exact metrics"
 
@@ -40,7 +44,7 @@ class Option:
     ----------
     path : str
         The field, such as ``aggregation.clipNorm``. Empty if the option is not a field.
-    values : tuple of str
+    values : tuple of str or int
         The values that are meant. If empty: any value but the field's default.
     needs : collection of Capability
         What the option cannot work without, for mathematical reasons.
@@ -55,7 +59,7 @@ class Option:
     """
 
     path: str = ""
-    values: tuple[str, ...] = ()
+    values: tuple[str | int, ...] = ()
     needs: Collection[Capability] = ()
     needs_for_now: Collection[Capability] = ()
     removes: Mapping[Capability, str] = field(default_factory=dict)
@@ -63,4 +67,4 @@ class Option:
     advice: str = ""
 
     def __str__(self) -> str:
-        return self.name or f"{self.path} {' or '.join(self.values)}".rstrip()
+        return self.name or f"{self.path} {' or '.join(map(str, self.values))}".rstrip()

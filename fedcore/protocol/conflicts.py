@@ -29,7 +29,7 @@ SIMULATION = Option(
 )
 OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
 SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION, Capability.PLAIN_AGGREGATE})
-DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.MODEL_ONLY})
+DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL})
 MAX_CHANGE = Option("transport.maxChange", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 COMPARE_UPDATES = Option(
@@ -40,6 +40,7 @@ COMPARE_UPDATES = Option(
 PRIVACY = Option(
     "privacy",
     needs={Capability.TRAIN_ONLY},
+    needs_for_now={Capability.PRIVATE_STEPS},
     removes={Capability.EXACT_TRAINING: "the privacy budget does not cover that"},
 )
 RECORD_PRIVACY = Option(
@@ -86,9 +87,12 @@ OTHER_REPLIES = Option(
 """Other methods show this in the job's spec. A request can also show it: by asking ``train`` for anything but the mean of the models."""
 BASELINES = Option(
     "evaluation.baselines",
-    needs={Capability.DELTA, Capability.EXACT_TRAINING},
-    needs_for_now={Capability.SECOND_TASK, Capability.MODEL_ONLY},
+    needs={Capability.DELTA, Capability.EXACT_TRAINING, Capability.REPEATABLE},
+    needs_for_now={Capability.SECOND_TASK},
 )
+FINAL_EVALUATION_ONLY = Option("evaluation.everyRounds", (0,), removes={Capability.EARLY_STOP: "only the final model is evaluated"})
+TARGET = Option("evaluation.target", needs={Capability.EARLY_STOP})
+PATIENCE = Option("evaluation.patience", needs={Capability.EARLY_STOP})
 WORKERS_PER_ROUND = Option(
     "quorum.workersPerRound",
     needs={Capability.OWN_WORKER, Capability.PUBLIC_SAMPLE},
@@ -110,14 +114,34 @@ EACH_REPLY = Option(
     needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
     advice="run it without simulation",
 )
-REQUEST_ARGUMENTS = Option(
-    name="a request with extra or config",
-    removes={Capability.MODEL_ONLY: "these arguments can change from round to round"},
+EXTRA_ARRAYS = Option(
+    name="a request with extra",
+    removes={Capability.REPEATABLE: "extra arrays, such as control variates, belong to the federated model and its clients"},
+)
+UNSUMMED_REPLIES = Option(name="a request for min, max, concat or each", needs={Capability.OWN_REPLY})
+PARTIAL_SUM = Option(name="a request for a sum with partial=True", needs_for_now={Capability.OWN_REPLY})
+
+# Flower apps
+
+FLOWER_APP = Option(
+    name="a Flower app",
+    removes={
+        Capability.PRIVATE_STEPS: "a ClientApp has its own training loop",
+        Capability.EARLY_STOP: "the ServerApp must reach its end",
+        Capability.REPEATABLE: "a ClientApp only answers the messages of its ServerApp",
+        Capability.ROUNDED_MODEL: "the ServerApp keeps its own copy",
+    },
 )
 
 # Settings of one worker
 
-RELAY = Option(name="a relay", removes={Capability.OWN_TASK: "a relay passes the work on to its devices"})
+RELAY = Option(
+    name="a relay",
+    removes={
+        Capability.OWN_TASK: "a relay passes the work on to its devices",
+        Capability.OWN_REPLY: "a relay averages the replies of its devices, or adds those of all",
+    },
+)
 EVALUATOR = Option(name="a worker that only evaluates", needs_for_now={Capability.OWN_TASK})
 SITE_POLICY = Option(name="a site's policy or privacy ledger", needs={Capability.OWN_WORKER})
 

@@ -345,6 +345,8 @@ class BaselineOrder(Message):
     start: Base
     rounds: int = Field(ge=0, le=100_000)
     epochs: float = Field(gt=0, le=1000)
+    configs: dict[str, str] | None = None
+    """The config of a strategy's requests as JSON, for each round in which it has changed. The keys are the numbers of these rounds."""
     metric: str | None = None
     """The job's main metric, for the site's own report."""
     mode: str | None = None

@@ -29,6 +29,7 @@ class StepOrder:
     """The error message for each kind of request that the job's options rule out, by its name in `fedcore.protocol.conflicts`."""
     timeout_seconds: float = 600.0
     has_sites: bool = False
+    has_baselines: bool = False
     seed_secret: str = field(default="", repr=False)
     """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never stores it with a checkpoint."""
     round: int = 0
@@ -48,5 +49,7 @@ class RoundNotes:
     clients: list[int] | None = None
     needs_all: bool = False
     metrics: dict[str, float] = field(default_factory=dict)
+    config: str = "{}"
+    """The request's config as JSON. It is reported only in a job with baselines, which repeat it."""
     done: str | None = None
     """The strategy's message, if this is the final model."""

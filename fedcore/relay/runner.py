@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.request import ADDITIVE, RequestFile, model_file
+from fedcore.aggregation.tensors.request import Call, RequestFile, model_file
 from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
@@ -38,6 +38,7 @@ from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.coordinator.storage.spool import Spool, Upload
 from fedcore.engine import messages as msg
 from fedcore.engine.state import GlobalModel, Stage
+from fedcore.protocol.conflicts import PARTIAL_SUM, RELAY, UNSUMMED_REPLIES, Conflict, find_conflict
 from fedcore.protocol.messages import MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SPOOL, VERSIONS
@@ -130,8 +131,8 @@ class DeviceRunner:
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
         """Have the devices train from the weights in ``file`` or answer the ``request``, and write the aggregate to ``file``."""
         needs_all = request is not None and request.call.needs_all
-        if request is not None and request.call.reductions - (ADDITIVE if needs_all else {"mean"}):
-            reason = f"{DECLINED}: a relay can only average the replies of its devices, or add those of all"
+        if request is not None and (conflict := _find_conflict(request.call)) is not None:
+            reason = f"{DECLINED}: {conflict.refusal}"
             return UpdateReport(base="" if order.base is None else order.base.id, declined=reason)
         report = self._call(self._carry_out(order, file if request is None else request.file, needs_all=needs_all))
         if not (activity.superseded.is_set() or report.declined):
@@ -260,6 +261,12 @@ class DeviceRunner:
             await self._runtime.done  # at most three heartbeats
         await self._server.close(drain_seconds=1.0)  # for the responses that notify them
         self._runtime.stop()
+
+
+def _find_conflict(call: Call) -> Conflict | None:
+    """Return why a relay cannot answer a request, or None."""
+    applies = {UNSUMMED_REPLIES: not call.is_additive, PARTIAL_SUM: "sum" in call.reductions and not call.needs_all}
+    return find_conflict([RELAY, *(option for option in applies if applies[option])])
 
 
 def _read_history(path: Path, run_id: str) -> CountedUpdates:

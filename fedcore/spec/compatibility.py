@@ -55,12 +55,15 @@ JOB_OPTIONS = (
     conflicts.OTHER_REPLIES,
     conflicts.PRIVACY,
     conflicts.BASELINES,
+    conflicts.FINAL_EVALUATION_ONLY,
+    conflicts.TARGET,
+    conflicts.PATIENCE,
     conflicts.WORKERS_PER_ROUND,
     conflicts.SITES,
     conflicts.SCRIPT,
 )
-_REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.REQUEST_ARGUMENTS)
-_WORKER_OPTIONS = (conflicts.RELAY, conflicts.EVALUATOR, conflicts.SITE_POLICY)
+_REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.EXTRA_ARRAYS)
+_WORKER_OPTIONS = (conflicts.RELAY, conflicts.EVALUATOR, conflicts.SITE_POLICY, conflicts.UNSUMMED_REPLIES, conflicts.PARTIAL_SUM)
 
 
 @cache
@@ -152,9 +155,15 @@ def reference_page() -> str:
         "## Settings of a worker",
         "",
         "A worker refuses to take part in these cases. It also checks the other tables against what the coordinator tells it, and",
-        "against its own `clipNorm`.",
+        "against its own `clipNorm`. A relay that cannot answer a request declines only that request.",
         "",
         *involving(_WORKER_OPTIONS),
+        "",
+        "## Flower apps",
+        "",
+        "These are refused when the job is derived from [the app](flower.md), as are the fields that the app sets itself.",
+        "",
+        *involving((conflicts.FLOWER_APP,)),
     ]
     return "\n".join([*lines, ""])
 

@@ -573,7 +573,6 @@ class Evaluation(Model):
                 "has(self.metric) || !(has(self.mode) || has(self.target) || has(self.patience))", "mode, target and patience need metric"
             ),
             rule(f"!has(self.metric) || has(self.mode) || self.metric in {[*MODES]}", "set mode to max or min for this metric"),
-            rule("self.everyRounds > 0 || !(has(self.target) || has(self.patience))", "target and patience need everyRounds above 0"),
             rule("has(self.patience) || !has(self.minDelta)", "minDelta needs patience"),
         )
     )
@@ -604,8 +603,6 @@ class Evaluation(Model):
             raise broken((given[0], "needs evaluation.metric, the name of the metric to which it applies"))
         if self.metric is not None and self.mode is None and self.metric not in MODES:
             raise broken(("metric", f'it is unknown whether a higher "{self.metric}" is better; set evaluation.mode to max or min'))
-        if not self.every_rounds and {"target", "patience"} & set(given):
-            raise broken((given[-1], "early stopping needs evaluations during training; set everyRounds to 1 or more"))
         if self.min_delta is not None and self.patience is None:
             raise broken(("minDelta", "applies only to evaluation.patience; set that, or remove this"))
         return self
@@ -1172,7 +1169,8 @@ class Spec(Model):
         assert own is not None
         task = dict(self.task.parameters)
         job = self.seed, self.rounds, self.clients, refused_requests(self)
-        return StepOrder(own.entrypoint, dict(own.parameters), task, own.methods, *job, own.timeout_seconds, bool(self.workers.sites))
+        uses = bool(self.workers.sites), self.evaluation.baselines
+        return StepOrder(own.entrypoint, dict(own.parameters), task, own.methods, *job, own.timeout_seconds, *uses)
 
     @model_validator(mode="after")
     def _evaluation_fits(self) -> Self:

@@ -202,6 +202,7 @@ def _encode_request(
             config = json.loads(json.dumps(dict(request.config), allow_nan=False, default=_as_json))
         except (TypeError, ValueError) as error:
             raise StrategyMistakeError(f"config must consist of JSON values: {error}") from None
+        notes = replace(notes, config=json.dumps(config)) if order.has_baselines else notes
         call = Call(method=request.method, config=config, reply=reply, needs_all=notes.needs_all)
         added = {EXTRA + name: array for name, array in extra.items()} | {REQUEST: np.frombuffer(call.model_dump_json().encode(), np.uint8)}
         tensors, roles = tensors | added, roles | dict.fromkeys(added, "constant")

@@ -79,7 +79,7 @@ def test_patience_counts_evaluations_that_have_the_metric(bottle):
     [
         ({"evaluation": {"patience": 3}}, "needs evaluation.metric"),
         ({"evaluation": {"metric": "kappa"}}, "set evaluation.mode"),
-        ({"evaluation": {"metric": "loss", "target": 1.0, "everyRounds": 0}}, "needs evaluations during training"),
+        ({"evaluation": {"metric": "loss", "target": 1.0, "everyRounds": 0}}, "only the final model is evaluated"),
         ({"evaluation": {"metric": "loss", "minDelta": 0.1}}, "applies only to evaluation.patience"),
         ({"evaluation": {"metric": "loss"}, "privacy": {"epsilon": 1.0}}, "add it to privacy.metrics"),
         ({"evaluation": {"baselines": True}, "privacy": {"epsilon": 1.0}}, "cannot be used with privacy"),

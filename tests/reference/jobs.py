@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from pydantic import ValidationError
 
 from fedcore.protocol.auth.keys import public_text
-from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES, REQUEST_ARGUMENTS
+from fedcore.protocol.conflicts import EACH_REPLY, EXTRA_ARRAYS, OTHER_REPLIES
 from fedcore.spec import Spec
 from tests.reference.model import OPTIMIZERS, Job
 from tests.reference.task import TRAITS
@@ -24,7 +24,8 @@ SHORT_RUN, LONG_RUN = range(200), range(10_000)
 
 _STRATEGIES = {
     "fedcore.strategy:FedAvg": [],
-    "tests.reference.strategies:Scheduled": [REQUEST_ARGUMENTS],
+    "tests.reference.strategies:Scheduled": [],
+    "tests.reference.strategies:Steered": [EXTRA_ARRAYS],
     "tests.reference.strategies:Drifting": [OTHER_REPLIES],
     "tests.reference.strategies:Maximum": [OTHER_REPLIES, EACH_REPLY],
 }

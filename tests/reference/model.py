@@ -274,6 +274,17 @@ def select_model(job, evaluations):
 # A client
 
 
+def request_arguments(job, round_number):
+    """Return the extra arrays and the config of a round. They arrive exactly, and a baseline gets the same config."""
+    if job.strategy == "Drifting":
+        return {"visits": job.visits}, {"shift": job.strategy_scale / round_number}
+    if job.strategy == "Scheduled" and round_number != 4:
+        return {}, {"shift": job.strategy_scale / (2 if round_number == 3 else round_number)}
+    if job.strategy == "Steered" and round_number % 3:
+        return {"pull": np.arange(round_number + 1) / 7}, {"shift": 1 / round_number}
+    return {}, {}
+
+
 class Client:
     """One data set with its task. Metrics and the training loss map names to a `Measure`."""
 
@@ -316,8 +327,7 @@ class Client:
         job, self.context.state = self.job, deepcopy(self.state)
         seed_global_generators("train", seed, job.seed, self.index)
         private = SimpleNamespace(steps=math.ceil(epochs), clip=job.private_clip) if job.private else None  # with full batches
-        extra = {"visits": job.visits} if job.strategy == "Drifting" else {}
-        config = {"shift": job.strategy_scale / round_number} if job.strategy in {"Scheduled", "Drifting"} else {}
+        extra, config = request_arguments(job, round_number)
         work = SimpleNamespace(epochs=epochs, seed=seed, round=round_number, private=private, extra=extra, config=config)
         result = self.task.train(deepcopy(base), work)
         weights = {name: rounded(result.weights[name], base[name]) for name in base}

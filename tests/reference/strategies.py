@@ -6,10 +6,22 @@ from fedcore.strategy import FedAvg, Request
 
 
 class Scheduled(FedAvg):
-    """Only trains, but with a config that changes from round to round."""
+    """Only trains, but with a config that changes, stays the same in round 3, and is missing in round 4."""
 
     def request(self, state, round_number):
+        if round_number == 4:
+            return Request("train", state)
+        round_number -= round_number == 3
         return Request("train", state, config={"shift": float(self.context.parameters.get("scale", 1)) / round_number})
+
+
+class Steered(FedAvg):
+    """Only trains, but two of three requests have a config, and an extra array whose length grows."""
+
+    def request(self, state, round_number):
+        if round_number % 3 == 0:
+            return Request("train", state)
+        return Request("train", state, extra={"pull": np.arange(round_number + 1) / 7}, config={"shift": 1 / round_number})
 
 
 class Drifting(FedAvg):

@@ -99,6 +99,7 @@ class AwkwardTask:
         generator, state = np.random.default_rng(work.seed), self.context.state
         shift = self.split + self._draw("train", work.round) + (self.context.replicas + self.context.seed % 7) / 10
         shift += work.config.get("shift", 0.0)  # see strategies.py
+        shift += float(np.sum(work.extra.get("pull", 0.0)))
         if "visits" in work.extra:
             shift += float(work.extra["visits"] @ [0.1, 0.01])
         if work.private is not None:  # the noise is secret, so only the plan affects the update

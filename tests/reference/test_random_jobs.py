@@ -63,6 +63,23 @@ def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_
     assert sum(event.get("model") == "alone" for event in record.events) == 4
 
 
+@pytest.mark.parametrize("killed_at", [6, 11, 16, 21])
+@pytest.mark.parametrize(
+    ("strategy", "options"),
+    [
+        ("Scheduled", {"evaluation.baselines": True}),
+        ("Scheduled", {"evaluation.baselines": True, "simulation.clients": 6}),
+        ("Steered", {}),
+    ],
+    ids=["config and baselines", "config and simulated baselines", "extra"],
+)
+def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_killed(strategy, options, killed_at):
+    compressed = {"rounds": 5, "transport.upload": "int8", "transport.download": "int8", "aggregation.clipNorm": 0.4}
+    spec = expand({"strategy.entrypoint": f"tests.reference.strategies:{strategy}", **compressed, **options})
+    spec["task.parameters"] = {"traits": "buffers dtypes large personal", "odd": ""}
+    assert check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}), {})).events[-1]["resume"] == 1
+
+
 def test_a_job_with_crashes_replays_from_its_seed():
     scenario = next(one for one in map(draw, SHORT_RUN) if one.faults.coordinator_crashes and one.faults.worker_crashes)
     varying = {"time", "opened_at", "run_id"}

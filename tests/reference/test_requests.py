@@ -43,6 +43,12 @@ def test_a_round_takes_one_request(options):
     assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
 
 
+@pytest.mark.parametrize("strategy", ["Scheduled", "Steered"])
+def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
+    options = DELTAS | {"strategy.entrypoint": f"tests.reference.strategies:{strategy}"}
+    assert count_requests(options, 5)["download"] == count_requests(options, 1)["download"], "an unusable delta would add a download"
+
+
 def test_a_secure_round_takes_one_request_for_each_step():
     assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 4, "upload_part": 1})
 

@@ -56,6 +56,10 @@ def test_options_that_work_together(parts):
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
         ({**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}}, "client cannot be used with secure aggregation"),
+        *(
+            ({"evaluation": {"everyRounds": 0, "metric": "loss", name: 1}}, f"{name} cannot be used with evaluation.everyRounds 0")
+            for name in ("target", "patience")
+        ),
         ({**TRAINS, **CLIENT_LEVEL}, "client cannot be used with strategy"),
         ({**TRAINS, "aggregation": {"algorithm": "fedadam"}}, "other than fedavg cannot be used with strategy"),
         ({**TRAINS, "aggregation": {"serverOptimizer": "fedadam"}}, "serverOptimizer cannot be used with strategy"),

@@ -130,10 +130,14 @@ class Descent(FedAvg):
         match self.context.parameters["then"] if round_number == 2 else None:
             case "sum":
                 return Request("train", state, reduce="sum")
+            case "partial sum":
+                return Request("train", state, reduce="sum", partial=True)
             case "part":
                 return Request("train", state, reply={"beta": state["beta"]})
             case "config":
                 return Request("train", state, config={"rate": 0.02})
+            case "extra":
+                return Request("train", state, extra={"control": state["beta"]})
             case "grow":
                 return Request("train", state | {"center": np.zeros((1, FEATURES))})
         return Request("train", state)

@@ -129,8 +129,7 @@ def descend(folder, then, options):
         ("sum", {"aggregation.clipNorm": 1.0}, "aggregation.clipNorm cannot be used with a strategy that does more than train"),
         ("part", {"transport.upload": "int8"}, "transport.upload int8 cannot be used with a strategy that does more than train"),
         ("grow", {"transport.upload": "int8"}, "the weights differ from the previous round's in the name, dtype or shape of center"),
-        ("config", {"transport.download": "int8"}, "transport.download cannot be used with a request with extra or config"),
-        ("config", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra or config"),
+        ("extra", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra"),
     ],
 )
 def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, options, why, tmp_path):
@@ -143,6 +142,27 @@ def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, option
 @pytest.mark.parametrize("then", ["sum", "grow"])
 def test_without_such_an_option_the_request_is_answered(then, tmp_path):
     assert ending(descend(tmp_path, then, {}))[0] == "Completed"
+
+
+def test_baselines_are_missing_rather_than_trained_with_other_configs(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedcore.simulation.baselines.rounds._MAX_CONFIG_CHARS", 10)
+    record = descend(tmp_path, "config", {"evaluation.baselines": True})
+    missing = [event["reason"] for event in record.events if event["event"] == "baseline_missing"]
+    assert (ending(record)[0], len(missing)) == ("Completed", 4)
+    assert all("the configs of the strategy's requests" in reason for reason in missing)
+    assert "alone" not in {event["model"] for event in record.events if event["event"] == "site_evaluated"}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "options", "what"),
+    [
+        ("Collect", {"strategy.parameters": {"reduce": "max", "clients": "3"}}, "min, max, concat or each"),
+        ("Descent", {"strategy.parameters": {"then": "partial sum"}}, "a sum with partial=True"),
+    ],
+)
+def test_a_relay_declines_what_it_cannot_combine(strategy, options, what, tmp_path):
+    reason, message = ending(run(tmp_path, strategy, options, relays={3: 2}))
+    assert (reason, f"worker-3: declined: a request for {what} cannot be used with a relay" in message) == ("StrategyFailed", True), message
 
 
 def test_compressed_downloads_do_not_round_the_result_of_done(tmp_path):

@@ -18,7 +18,7 @@ from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Tensor
 from fedcore.aggregation.tensors.weights_file import Weights, WeightsFile
-from fedcore.protocol.conflicts import EACH_REPLY, OTHER_REPLIES, REQUEST_ARGUMENTS
+from fedcore.protocol.conflicts import EACH_REPLY, EXTRA_ARRAYS, OTHER_REPLIES
 
 if TYPE_CHECKING:
     from fedcore.protocol.capabilities import Option
@@ -104,6 +104,12 @@ class RequestFile:
             raise WeightsFormatError(f"the strategy's request asks for a reply of {layout.data_bytes} bytes")
         return cls(call, file, layout)
 
+    @classmethod
+    def for_training(cls, model: WeightsFile, config: dict[str, Any]) -> Self:
+        """Return a request to train a model with this config. The reply has the layout of the model."""
+        reply = {tensor.name: ReplyTensor(dtype=tensor.dtype, shape=tensor.shape, reduce="mean") for tensor in model.layout.tensors}
+        return cls(Call(method="train", config=config, reply=reply), model, model.layout)
+
     @property
     def is_model_update(self) -> bool:
         """Whether this asks for the mean of the trained models, so that each reply is an update of the model."""
@@ -114,7 +120,7 @@ class RequestFile:
     def options(self) -> list[Option]:
         """What distinguishes this request from plain training, as options that others may conflict with."""
         if self.is_model_update:
-            return [REQUEST_ARGUMENTS]
+            return [EXTRA_ARRAYS] if any(name.startswith(EXTRA) for name in self.file.layout.names) else []
         return [OTHER_REPLIES] if self.call.is_additive else [OTHER_REPLIES, EACH_REPLY]
 
     def blank_reply(self) -> WeightsFile:

@@ -11,9 +11,10 @@ from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.inspection import inspect_server_app
 from fedcore.integrations.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject
 from fedcore.integrations.flower.versions import check_flwr_version
-from fedcore.protocol.conflicts import EACH_REPLY, SECURE_AGGREGATION, SIMULATION, find_conflicts
+from fedcore.protocol.conflicts import EACH_REPLY, FLOWER_APP, SECURE_AGGREGATION, SIMULATION, find_conflicts
 from fedcore.protocol.messages import MAX_SAMPLES
 from fedcore.spec import API_VERSION, KIND
+from fedcore.spec.compatibility import JOB_OPTIONS
 from fedcore.spec.field_schema import show_field
 from fedcore.spec.loading import Draft, InvalidJobError, Problem, apply
 from fedcore.tasks.errors import InvalidParameterError
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
 _PARAMETER = re.compile(r'spec\.task\.parameters(?:\.(?P<plain>.+)|\["(?P<quoted>.+)"\])')
 _SUPERNODES = "options.num-supernodes"
 _WEEK = 604_800
-_ENDS_ITSELF = "the ServerApp must reach its end; change its run config instead"
 _SAMPLES = "the app's strategy samples the nodes"
 _DECIDED_BY_THE_APP = {
     "rounds": "the app sets its rounds; override its run config, for example with --set spec.task.parameters.num-server-rounds=5",
@@ -43,10 +43,8 @@ _DECIDED_BY_THE_APP = {
     "simulation": f"{_SAMPLES}; use --simulate and --workers",
     "workers.evaluators": "the app's strategy selects the nodes that evaluate",
     "evaluation.everyRounds": "the app's strategy decides when to evaluate",
-    "evaluation.target": _ENDS_ITSELF,
-    "evaluation.patience": _ENDS_ITSELF,
-    "privacy": "a ClientApp has its own training loop, to which FedCore cannot add noise",
 }
+_RULED_OUT = {one.option.path: one.reason for one in find_conflicts([FLOWER_APP, *JOB_OPTIONS]) if one.other is FLOWER_APP}
 
 
 def read_flower_app(path: Path, overrides: Sequence[tuple[str, str]] = (), *, simulated: bool = False) -> Draft:
@@ -81,7 +79,7 @@ def _quote_parameter(field: str) -> str:
 def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     """Add what follows from the app to a draft that has only the user's overrides."""
     spec = draft.data["spec"]
-    for field, reason in _DECIDED_BY_THE_APP.items():
+    for field, reason in (_DECIDED_BY_THE_APP | _RULED_OUT).items():
         if _get(spec, field) is not None:
             draft.add(("spec", *field.split(".")), f"cannot be set for a Flower app: {reason}")
     if draft.problems:

@@ -1,18 +1,23 @@
 """The worker's side of ``evaluation.baselines``: train without the others, and evaluate beside the global model.
 
 Each baseline has a new task with its own state, so it neither sees nor changes what the federated training has left. It starts from the
-job's initial model, and gets the same calls with the same seeds as the client would in the job's rounds. No model leaves the worker.
+job's initial model, and gets the same calls as the client would in the job's rounds, with the same seeds and a strategy's configs. No model
+leaves the worker.
 """
 
 from __future__ import annotations
 
 import shutil
 from copy import deepcopy
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
+
+from pydantic import TypeAdapter, ValidationError
 
 from fedcore._util.process.log import log_event
+from fedcore.aggregation.tensors.request import RequestFile, model_file
 from fedcore.client.activity import Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
+from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.task_runner import TaskRunner
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.messages import MAX_METRICS, MAX_REASON_CHARS, ModelScore, TaskKind, TaskOrder, WorkOrder
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Context, Task, Weights
 
 _CANNOT_POOL = "the task has no method pool(), which adds the other clients' training data to its own"
+_CONFIG = TypeAdapter(dict[str, Any])
 
 
 class BaselineTrainer:
@@ -67,7 +73,7 @@ class BaselineTrainer:
         shutil.rmtree(folder, ignore_errors=True)
         scores: list[ModelScore] = []
         try:
-            problem = self._collect(order, start, final, activity, folder, scores)
+            problem = self._collect(order, model_file(start), final, activity, folder, scores)
         except WorkerExitError as error:
             problem = error.status.message[:MAX_REASON_CHARS]
         finally:
@@ -137,11 +143,15 @@ class BaselineTrainer:
     def _train(self, runner: TaskRunner, index: int, order: TaskOrder, start: WeightsFile, activity: Activity) -> WeightsFile:
         assert order.baseline is not None
         model, work = start.copy(), WorkOrder(epochs=order.baseline.epochs, deadline_seconds=0)
+        configs = {} if self._welcome.methods is None else order.baseline.configs or {}
+        config: dict[str, Any] = {}
         for number in range(1, order.baseline.rounds + 1):
             if activity.superseded.is_set():
                 break
             own = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=task_seed(self._welcome.seed, index, number))
-            runner.train(own, model, Activity(number, superseded=activity.superseded))
+            config = _parse_config(configs[str(number)]) if str(number) in configs else config
+            request = RequestFile.for_training(model, config) if config else None
+            runner.train(own, model, Activity(number, superseded=activity.superseded), request)
             if runner.wants_accepted:
                 runner.accepted(number)
             activity.done = number / order.baseline.rounds
@@ -166,6 +176,13 @@ class BaselineTrainer:
             together = combine(one for one in evaluations.values() if not one.is_empty)
             scores.append(_score(kind, trained_on, None, ClientMetrics(together.samples, together.pool().values)))
         return scores
+
+
+def _parse_config(text: str) -> dict[str, Any]:
+    try:
+        return _CONFIG.validate_json(text)
+    except ValidationError:
+        raise WorkerExitError(ExitStatus(ExitReason.INVALID, "a config of the baselines is not a JSON object")) from None
 
 
 def _load(runner: TaskRunner, state: Weights) -> None:

@@ -54,7 +54,11 @@ def test_an_untested_version_of_flower_is_refused(monkeypatch, version):
 
 
 @pytest.mark.parametrize(
-    "field", ["rounds", "workload.epochs", "quorum.workersPerRound", "evaluation.patience", "workers.evaluators", "simulation.clients"]
+    "field",
+    [
+        *("rounds", "workload.epochs", "quorum.workersPerRound", "workers.evaluators", "simulation.clients"),
+        *("evaluation.patience", "evaluation.target", "evaluation.baselines", "privacy.epsilon", "transport.download"),
+    ],
 )
 def test_a_field_that_the_app_decides_is_refused(write_app, monkeypatch, field):
     monkeypatch.setattr(metadata, "version", lambda _: "1.42.0")
