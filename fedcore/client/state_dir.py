@@ -6,15 +6,14 @@ predecessor has exited, even on the same volume of a cluster.
 
 from __future__ import annotations
 
-import secrets
 from functools import cache
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.lock import lock_file
-from fedcore._util.files.sync import read_or_create_secret
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.protocol.auth.tokens import new_key, read_or_create_key
 from fedcore.tasks.seeds import SeedSecret
 from fedcore.tasks.task import temporary_state_dir
 
@@ -70,9 +69,9 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
             return _secret_of_process()
         path = options.state_dir.absolute() / ".seed"  # one for all clients of a simulation, whose seeds differ by their indexes
         try:
-            return read_or_create_secret(path)
-        except OSError as error:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {path}: {error.strerror}")) from error
+            return read_or_create_key(path)
+        except ValueError as error:
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--state-dir: cannot use {error}")) from error
 
     always = bool(private or options.site or options.policy or options.privacy_ledger)
     if always:
@@ -83,4 +82,4 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
 @cache
 def _secret_of_process() -> str:
     """Return one secret for the whole process, so that a task that is created again splits its data in the same way."""
-    return secrets.token_hex(32)
+    return new_key()

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import fingerprint, hash_file
-from fedcore._util.files.sync import read_or_create_secret, write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import is_loopback
 from fedcore.aggregation.tensors.kernels import kernels
@@ -44,7 +44,7 @@ from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.delivery import Delivery
 from fedcore.engine.state import EndRequest
-from fedcore.protocol.auth.tokens import make_viewer_token, new_key
+from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_create_key
 from fedcore.protocol.events import CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
@@ -381,7 +381,10 @@ class Coordinator:
         self.storage.commit_start()
         aggregator: Callable[..., Aggregator] = Aggregator
         if job.spec.strategy is not None:
-            seed_secret = read_or_create_secret(options.run_dir / STATE / ".strategy-seed")
+            try:
+                seed_secret = read_or_create_key(options.run_dir / STATE / ".strategy-seed")
+            except ValueError as error:
+                raise UnwritableError(f"cannot use {error}") from None
             process = StrategyProcess(job.spec.strategy.entrypoint, options.strategy_socket)
             aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS, seed_secret)
         parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}

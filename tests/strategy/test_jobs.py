@@ -74,7 +74,7 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     assert model("local") == model("local again") != (first := model("sites", SITES)) != model("sites again", SITES)
     shutil.copytree(tmp_path / "sites/run/state", tmp_path / "same secret/run/state")
     assert model("same secret", SITES) == first
-    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes()
+    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes().strip()
     assert [path.name for path in (tmp_path / "sites").rglob("*") if path.is_file() and secret in path.read_bytes()] == [".strategy-seed"]
 
 

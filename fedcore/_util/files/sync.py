@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import secrets
 import shutil
 from typing import TYPE_CHECKING
 
@@ -56,20 +55,6 @@ def write_atomically(path: Path, content: str | bytes | memoryview, mode: int = 
         part.unlink(missing_ok=True)  # it would keep a full disk full
         raise
     part.replace(path)
-
-
-def read_or_create_secret(path: Path) -> str:
-    """Return the 256 random bits in a file, in hex. If there are none yet, store them first. Processes that race get the same ones."""
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+", encoding="utf-8") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        if len(secret := file.read()) < 64:
-            file.seek(0)
-            file.write(secret := secrets.token_hex(32))
-            file.flush()
-            sync_file(file.fileno())
-            sync_directory(path.parent)
-        return secret
 
 
 def append_durably(path: Path, text: str) -> None:

@@ -6,12 +6,16 @@ another slot nor a later attempt of its own.
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import hmac
+import os
 import re
 import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from fedcore._util.files.sync import sync_directory, sync_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -66,8 +70,26 @@ def create_key(path: Path) -> bool:
     return create_secret(path, f"{new_key()}\n".encode())
 
 
+def read_or_create_key(path: Path) -> str:
+    """Return the key in a file. The file and its folder are created if necessary.
+
+    Raises
+    ------
+    ValueError
+        The file cannot be used; the message names it and the problem.
+    """
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ValueError(f"{path}: {error.strerror}") from None
+    create_key(path)
+    return read_key(path)
+
+
 def create_secret(path: Path, secret: bytes) -> bool:
-    """Write a secret to a file that only its owner can read, unless it exists; return whether it was written.
+    """Write a secret to a file that only its owner can read, unless it already has one; return whether it was written.
+
+    The secret is on disk when this returns. If several processes race, one of them writes it.
 
     Raises
     ------
@@ -75,10 +97,17 @@ def create_secret(path: Path, secret: bytes) -> bool:
         The file cannot be created; the message names it and the problem.
     """
     try:
-        path.touch(mode=0o600, exist_ok=False)
-        path.write_bytes(secret)
-    except FileExistsError:
-        return False
+        if path.exists() and not (path.is_file() and path.stat().st_size == 0):  # it may be read-only
+            return False
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if file.read(1):
+                return False
+            os.fchmod(file.fileno(), 0o600)
+            file.write(secret)
+            file.flush()
+            sync_file(file.fileno())
+        sync_directory(path.parent)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}") from None
     return True

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import stat
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from typer.testing import CliRunner
 
 from fedcore.cli.main import app
-from fedcore.protocol.auth.tokens import Identity, make_token, new_key, read_key, read_token
+from fedcore.protocol.auth.tokens import Identity, make_token, new_key, read_key, read_or_create_key, read_token
 
 KEY = new_key()
 
@@ -31,6 +32,17 @@ def test_command_makes_the_key_once_and_a_token_for_each_worker(tmp_path):
     assert first.stdout == again.stdout
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert read_token(read_key(key), other.stdout.strip()) == Identity(1, 2)
+
+
+def test_workers_that_start_together_get_the_same_key(tmp_path):
+    with ThreadPoolExecutor(8) as pool:
+        assert len(set(pool.map(read_or_create_key, [tmp_path / "state/.seed"] * 8))) == 1
+
+
+def test_a_key_file_that_a_crash_left_empty_is_filled(tmp_path):
+    (path := tmp_path / "token.key").touch(mode=0o644)
+    assert read_or_create_key(path) == read_key(path)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
 @pytest.mark.parametrize(
