@@ -130,7 +130,12 @@ def _take_step(
         if order.refused_requests and not is_done:
             _check_options(file, version if order.round else None, order.refused_requests)
     except (StrategyMistakeError, WeightsMismatchError) as error:
-        raise StrategyMistakeError(str(error), method if is_done else _innermost(strategy.request, "request")) from None
+        if is_done:
+            raise StrategyMistakeError(str(error), method) from None
+        # The global model after a round is stored as the weights of the next request.
+        lost = f", so the result of round {order.round} is not saved" if order.round else ""
+        problem = f"the request for round {order.round + 1} cannot be used{lost}: {error}"
+        raise StrategyMistakeError(problem, _innermost(strategy.request, "request")) from None
     try:
         exact = {name: array for name, array in weights.items() if file.layout.tensor(name).dtype != "BF16"}
         stored = encode_state(None if is_done else state, exact)
@@ -195,8 +200,8 @@ def _encode_request(
     else:
         reply = _describe_reply(request, tensors)
         notes = _take_notes(request, reply, order, needs_each_reply=needs_each_reply)
-        is_plain = request.method == "train" and not (extra or request.config) and reply == _describe_reply(Request(), tensors or None)
-        reply = {} if is_plain else reply
+        is_plain = request.method == "train" and not (extra or request.config or notes.needs_all)
+        reply = {} if is_plain and reply == _describe_reply(Request(), tensors or None) else reply
     if reply:
         try:
             config = json.loads(json.dumps(dict(request.config), allow_nan=False, default=_as_json))

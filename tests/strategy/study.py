@@ -132,6 +132,8 @@ class Descent(FedAvg):
                 return Request("train", state, reduce="sum")
             case "partial sum":
                 return Request("train", state, reduce="sum", partial=True)
+            case "all":
+                return Request("train", state, partial=False)
             case "part":
                 return Request("train", state, reply={"beta": state["beta"]})
             case "config":

@@ -2,10 +2,14 @@
 
 import inspect
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.protocol.strategy import StepOrder
+from fedcore.strategy.step import take_step
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 from tests.strategy import study
@@ -137,6 +141,20 @@ def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, option
     reason, message = ending(record)
     assert (reason, why in message, "in request:" in message) == ("StrategyFailed", True, True), message
     assert {number for _, number in record.trainings} == {1}
+
+
+def test_a_bad_request_names_its_round_and_the_round_that_is_lost(tmp_path):
+    record = descend(tmp_path, "sum", {"aggregation.clipNorm": 1.0})
+    assert "the request for round 2 cannot be used, so the result of round 1 is not saved: " in ending(record)[1]
+    assert record.summary["rounds_completed"] == 0, "a resumed run repeats round 1"
+
+
+def test_relays_are_told_if_plain_training_needs_every_client():
+    order = StepOrder(parameters={"then": "all"}, rounds=3)
+    first = take_step(study.Descent, order, None)
+    second = take_step(study.Descent, replace(order, round=1), first.version, first.state, [first.version.copy()])
+    assert RequestFile.read(first.version) is None
+    assert RequestFile.read(second.version).call.needs_all
 
 
 @pytest.mark.parametrize("then", ["sum", "grow"])
