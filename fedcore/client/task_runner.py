@@ -104,7 +104,8 @@ class TaskRunner:
             log=lambda line: log_event("task", message=line),
             private=welcome.privacy is not None if trains else bool(welcome.trained_privately),
         )
-        with self._user_code("creating the task"), creating_task(context), seeded("create", *self._seeds, secret=self._secret):
+        seeding = seeded("create", *self._seeds, secret=self._secret, is_setup=True)
+        with self._user_code("creating the task"), creating_task(context), seeding:
             self._task = create_task(context)
             counts = self._task.samples() if trains else 0, self._task.eval_samples() if hasattr(self._task, "eval_samples") else 0
             samples, eval_samples = (1 if count is None else int(count) for count in counts)
@@ -169,7 +170,7 @@ class TaskRunner:
 
     def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights. With ``order.layout_only``, the tensors are empty, and convey only names, order and roles."""
-        with self._user_code("creating the initial weights"), seeded("init", order.seed):
+        with self._user_code("creating the initial weights"), seeded("init", order.seed, is_setup=True):
             try:
                 weights = self._task.initial_weights(order.seed) if hasattr(self._task, "initial_weights") or not order.layout_only else {}
             except NotImplementedError:

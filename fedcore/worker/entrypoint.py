@@ -26,7 +26,7 @@ def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:
             from fedcore.integrations.scripts.task import load_script  # other workers start faster without it
 
             return load_script(options.entrypoint, options.job_dir)
-        with seeded("import", secret=seed_secret(options)):
+        with seeded("import", secret=seed_secret(options), is_setup=True):
             return load_entrypoint(options.entrypoint, options.job_dir)
     except EntrypointError as error:
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, error.message, detail=error.detail)) from error

@@ -24,7 +24,7 @@ MUTATIONS = {
         "discard_after(last_counted(order), has_state=bool(order.has_state))",
         "discard_after(order.round)",
     ),
-    "a restarted task draws another data split": ("client/task_runner.py", ', seeded("create", *self._seeds, secret=self._secret):', ":"),
+    "a restarted task draws another data split": ("client/task_runner.py", ", seeding:", ":"),
     "a start file loses the roles of the task": ("coordinator/startup.py", "    if task.roles:", "    if False:"),
     "the summary omits a worker whose late update counted": ("reporting/run_state.py", "if event.counts_in is not None:", "if False:"),
     "a simulation process evaluates only if its first client does": (

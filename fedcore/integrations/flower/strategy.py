@@ -51,7 +51,7 @@ class _ServerAppStrategy(Strategy):
         context = self.context
         check_flwr_version()
         project = FlowerProject.find()
-        with seeded("ServerApp", context.seed, inputs=()):
+        with seeded("ServerApp", context.seed):
             self.run = ServerRun(project, project.run_config(context.task_parameters), context.clients, initial)
             self.run.tested.update(tested)
             settings = self.pending["settings"] = self.run.begin()

@@ -29,7 +29,7 @@ def main() -> None:
     sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
     secret = SeedSecret(lambda: job.seed_secret, job.always_secret) if job.seed_secret else None
     try:
-        with seeded("script", job.seed, rank, secret=secret):
+        with seeded("script", job.seed, rank, secret=secret, is_setup=True):
             runpy.run_path(job.argv[0], run_name="__main__")
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from fedcore.tasks.torch.task import seed_generators
+from fedcore.tasks.seeds import seed_generators
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +27,7 @@ class ClientGenerators:
     def active(self) -> Iterator[None]:
         """Let the block continue this client's random sequences."""
         if self._states is None:
-            seed_generators(self._seed, self._device)
+            seed_generators(self._seed)
         else:
             python, numpy, cpu, accelerator = self._states
             random.setstate(python)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import math
 import os
-import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
@@ -25,7 +24,7 @@ from fedcore._util.process.log import log_event
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.progress import report_progress
-from fedcore.tasks.seeds import keeping_seed, restore_secret_seed
+from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_context
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
 from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
@@ -270,8 +269,7 @@ class TorchTask:
         TaskSetupError
             ``share`` selects no tensor, or the module has extra state that is not a tensor.
         """
-        seed_generators(seed, self._device)
-        module = self._new_module()
+        module = self._new_module(seed)
         tensors, shared = named_tensors(module), self._shared(module)
         self._roles = tensor_roles({name: tensors[name] for name in shared})
         return {name: to_array(tensors[name]) for name in shared}
@@ -346,7 +344,7 @@ class TorchTask:
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # After creating the module, which uses random numbers, but only the first time.
         if work.private is not None or not restore_secret_seed():
-            seed_generators(work.seed, self._device)
+            seed_generators(work.seed)
         masters = MasterWeights(module, weights)
         trainable = {name: masters.of(parameter) for name, parameter in module.named_parameters() if parameter.requires_grad}
         sent = (
@@ -426,9 +424,9 @@ class TorchTask:
         samples = self.eval_samples()
         if self._eval_data is None or not samples:
             return Evaluated(0)
-        seed_generators(0, self._device)
         batches = np.split(np.arange(samples), range(self._eval_batch_size, samples, self._eval_batch_size))
         with self._loaded(weights) as module, torch.no_grad():
+            seed_generators(0)  # after the module has been created, as in `_train`
             module.eval()
             outputs = ((count, *self._forward(module, batch)) for count, batch in self._batches(self._eval_data.get(), batches, 0))
             return Evaluated(samples, self._metrics.compute(outputs))
@@ -436,8 +434,7 @@ class TorchTask:
     def _own_module(self) -> nn.Module:
         """Return this worker's module, which is created when it is first needed."""
         if self._module is None:
-            seed_generators(self._seed, self._device)
-            module = self._module = self._new_module().to(self._device)
+            module = self._module = self._new_module(self._seed).to(self._device)
             if self._context is not None and self._share != "all":
                 if (exported := self._context.state_dir / _PERSONAL_FILE).exists():  # of an earlier job
                     module.load_state_dict(torch.load(exported, map_location=self._device, weights_only=True), strict=False)
@@ -452,13 +449,12 @@ class TorchTask:
     def _unused_module(self) -> nn.Module:
         if not self._module_is_used:
             return for_training(self._own_module())
-        seed_generators(self._seed, self._device)
-        return for_training(self._new_module().to(self._device))
+        return for_training(self._new_module(self._seed).to(self._device))
 
-    def _new_module(self) -> nn.Module:
+    def _new_module(self, seed: int) -> nn.Module:
         """Create a module whose memory is returned to the system when it is freed."""
         _map_blocks(1 << 20)
-        with keeping_seed():  # the factory may import Opacus
+        with publicly_seeded(seed):
             module = self._make_module()
         largest = max(
             (tensor.numel() * tensor.element_size() for tensor in module.parameters()), default=0
@@ -581,14 +577,6 @@ def _own_loss(output: Any, _target: Any) -> Tensor:
 def _default_device(index: int) -> str:
     """Return a GPU if there is one. Workers on a machine are assigned to several GPUs round-robin."""
     return f"cuda:{index % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
-
-
-def seed_generators(seed: int, device: torch.device) -> None:
-    """Seed the generators of PyTorch, numpy and Python, which modules and data transforms use."""
-    # Without a GPU, `torch.manual_seed` takes as long as a small batch: it keeps the traceback of each call, in case one appears.
-    (torch.default_generator if device.type == "cpu" else torch).manual_seed(seed)
-    np.random.seed(seed)  # noqa: NPY002 - what transformations of data draw from
-    random.seed(seed)
 
 
 def _optimizer_arrays(optimizer: torch.optim.Optimizer, defaults: Sequence[Mapping[str, Any]]) -> Weights:

@@ -432,6 +432,18 @@ def test_random_numbers_of_numpy_and_python_are_seeded():
     assert raw(task.train(weights, work()).weights) == raw(task.train(weights, work()).weights)
 
 
+def test_the_first_evaluation_draws_the_same_numbers_as_later_ones():
+    task = TorchTask(
+        module=lambda: torch.nn.Linear(1, 1),
+        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=1),
+        loss=lambda output, _: output.sum() + torch.rand(()),
+        train_data=(torch.ones(1, 1), torch.ones(1)),
+        eval_data=(torch.ones(1, 1), torch.ones(1)),
+    )
+    weights = task.initial_weights(0)
+    assert task.evaluate(weights).metrics["loss"] == task.evaluate(weights).metrics["loss"], "a restart would change the metrics"
+
+
 CLASSES = torch.tensor([[0.9, 0.1, 0.0], [0.2, 0.1, 0.7], [0.3, 0.6, 0.1], [0.1, 0.5, 0.4]])
 
 
