@@ -72,7 +72,7 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
             f"--service-cluster-ip-range={addresses.services}",
             *(["--enable-ipv6=true", "--enable-ipv4=false"] if addresses.ipv6 else []),
             f"--health-port={POLICIES_HEALTH_PORT}",
-            "--iptables-sync-period=5s",
+            "--iptables-sync-period=30s",  # it also follows every change; a pass starts dozens of processes
         ],
     )
     url = f"http://{host_port(addresses.node(number), POLICIES_HEALTH_PORT)}/healthz"

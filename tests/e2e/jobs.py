@@ -102,7 +102,8 @@ class Job:
         seen: list[Status] = []
 
         def look() -> bool:
-            seen[:] = [self.status()]
+            seen[:] = [Status.model_validate(self.cluster.poll_job(self.namespace, self.name).get("status") or {})]
+            check_status(seen[0])
             return bool(ready(seen[0]))
 
         try:

@@ -2,10 +2,14 @@
 
 import inspect
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.protocol.strategy import StepOrder
+from fedcore.strategy.step import take_step
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 from tests.strategy import study
@@ -74,7 +78,7 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     assert model("local") == model("local again") != (first := model("sites", SITES)) != model("sites again", SITES)
     shutil.copytree(tmp_path / "sites/run/state", tmp_path / "same secret/run/state")
     assert model("same secret", SITES) == first
-    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes()
+    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes().strip()
     assert [path.name for path in (tmp_path / "sites").rglob("*") if path.is_file() and secret in path.read_bytes()] == [".strategy-seed"]
 
 
@@ -129,8 +133,7 @@ def descend(folder, then, options):
         ("sum", {"aggregation.clipNorm": 1.0}, "aggregation.clipNorm cannot be used with a strategy that does more than train"),
         ("part", {"transport.upload": "int8"}, "transport.upload int8 cannot be used with a strategy that does more than train"),
         ("grow", {"transport.upload": "int8"}, "the weights differ from the previous round's in the name, dtype or shape of center"),
-        ("config", {"transport.download": "int8"}, "transport.download cannot be used with a request with extra or config"),
-        ("config", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra or config"),
+        ("extra", {"evaluation.baselines": True}, "evaluation.baselines cannot be used with a request with extra"),
     ],
 )
 def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, options, why, tmp_path):
@@ -140,9 +143,44 @@ def test_a_request_that_an_option_rules_out_fails_before_it_is_sent(then, option
     assert {number for _, number in record.trainings} == {1}
 
 
+def test_a_bad_request_names_its_round_and_the_round_that_is_lost(tmp_path):
+    record = descend(tmp_path, "sum", {"aggregation.clipNorm": 1.0})
+    assert "the request for round 2 cannot be used, so the result of round 1 is not saved: " in ending(record)[1]
+    assert record.summary["rounds_completed"] == 0, "a resumed run repeats round 1"
+
+
+def test_relays_are_told_if_plain_training_needs_every_client():
+    order = StepOrder(parameters={"then": "all"}, rounds=3)
+    first = take_step(study.Descent, order, None)
+    second = take_step(study.Descent, replace(order, round=1), first.version, first.state, [first.version.copy()])
+    assert RequestFile.read(first.version) is None
+    assert RequestFile.read(second.version).call.needs_all
+
+
 @pytest.mark.parametrize("then", ["sum", "grow"])
 def test_without_such_an_option_the_request_is_answered(then, tmp_path):
     assert ending(descend(tmp_path, then, {}))[0] == "Completed"
+
+
+def test_baselines_are_missing_rather_than_trained_with_other_configs(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedcore.simulation.baselines.rounds._MAX_CONFIG_CHARS", 10)
+    record = descend(tmp_path, "config", {"evaluation.baselines": True})
+    missing = [event["reason"] for event in record.events if event["event"] == "baseline_missing"]
+    assert (ending(record)[0], len(missing)) == ("Completed", 4)
+    assert all("the configs of the strategy's requests" in reason for reason in missing)
+    assert "alone" not in {event["model"] for event in record.events if event["event"] == "site_evaluated"}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "options", "what"),
+    [
+        ("Collect", {"strategy.parameters": {"reduce": "max", "clients": "3"}}, "min, max, concat or each"),
+        ("Descent", {"strategy.parameters": {"then": "partial sum"}}, "a sum with partial=True"),
+    ],
+)
+def test_a_relay_declines_what_it_cannot_combine(strategy, options, what, tmp_path):
+    reason, message = ending(run(tmp_path, strategy, options, relays={3: 2}))
+    assert (reason, f"worker-3: declined: a request for {what} cannot be used with a relay" in message) == ("StrategyFailed", True), message
 
 
 def test_compressed_downloads_do_not_round_the_result_of_done(tmp_path):
