@@ -96,7 +96,7 @@ class RunStarted(Event):
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
     code: str | None = None
-    """On a cluster: the start of the project's digest and the workers' image, for example ``project=3fa9c2d81b07 image=default``."""
+    """On a cluster: the project's short digest and the workers' image or profile, such as ``project=3fa9c2d81b07 profile=default``."""
 
 
 class CoordinatorResumed(Event):

@@ -147,7 +147,7 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
     fedjob("report", "fixed", "--model", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [2 * 1 + 3 * 100]
     events = [json.loads(line) for line in (tmp_path / "run/events.jsonl").read_text().splitlines()]
-    codes = [f"project={digest[:12]} image=default" for digest in (first, job.get("fj", "fixed")["spec"]["project"]["sha256"])]
+    codes = [f"project={digest[:12]} profile=default" for digest in (first, job.get("fj", "fixed")["spec"]["project"]["sha256"])]
     assert [[one["round"], one["previous"], one["code"]] for one in events if one["event"] == "code_changed"] == [[3, *codes]]
     job.kubectl("delete", "fj", "fixed")
     wait_until("the deletion of both projects", lambda: not shipped(job))

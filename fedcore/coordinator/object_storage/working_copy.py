@@ -141,7 +141,9 @@ class WorkingCopy:
                 self._check_location(job, found)
                 is_same_job = attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0]
                 if code and found.code and code != found.code and not is_same_job:
-                    advice = "submit a new job with another prefix in spec.coordinator.checkpoint.url"
+                    advice = (
+                        "this job cannot continue it, so replace it with one that has another prefix in spec.coordinator.checkpoint.url"
+                    )
                     raise BucketError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
                 continue  # that took time, in which the predecessor may have committed
             writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}

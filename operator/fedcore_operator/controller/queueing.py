@@ -1,4 +1,4 @@
-"""Admission by quorum: a job with a gang scheduler is queued until that has given nodes to a quorum of its workers.
+"""Admission by quorum: a job with a gang scheduler is queued until that has found room for a quorum of its workers.
 
 While it is queued, only the pods of the workers that train exist, and none of them has a node. The coordinator and the evaluators are
 created after the admission. So a queued job holds no resources, and neither the operator's deadlines nor the coordinator's run.
@@ -38,7 +38,9 @@ def dequeue(status: Status) -> Status:
 
 
 def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a queued job as admitted if enough of its workers have a node. Its deadlines start then.
+    """Return the status of a queued job as admitted if one of its workers has a node. Its deadlines start then.
+
+    The scheduler binds no pod before it has found room for a quorum. It then binds them one by one, and some of that may fail.
 
     An admission is final. Pods that replace lost ones join the same group, and the limits of a job without a quorum apply meanwhile.
     """
@@ -46,7 +48,7 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
         return status
     attempts, workers = worker_attempts(status), job.spec.workers
     pods = [observed.pods.get(index, attempts.get(index, status.attempt_base)) for index in workers.own_slots if index < workers.trainers]
-    if sum(pod is not None and pod.scheduled for pod in pods) < gang_size(job):
+    if not any(pod is not None and pod.scheduled for pod in pods):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
     status = set_condition(status, ConditionType.QUEUED, "False", Reason.ADMITTED, message, generation=job.generation, now=now)

@@ -13,6 +13,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from fedcore_operator.api.names import Role
+from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.resources.project import shipped_weights
 
 if TYPE_CHECKING:
@@ -72,14 +73,15 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None, ended: I
 def _code(job: Job) -> str:
     """Return what identifies the code of a run: the job's project and the workers' image.
 
-    The image of the job's profile is not named, so that a run in a bucket can continue after an upgrade or on another cluster.
+    A profile stands for its image, so that a run in a bucket can continue after an upgrade or on another cluster.
     """
     project, workers = job.spec.project, job.spec.workers
-    image = workers.image or "default"
+    image = workers.image
     match workers.template:
         case {"spec": {"containers": list(containers)}}:
             image = next((one.get("image", image) for one in containers if isinstance(one, dict) and one.get("name") == Role.WORKER), image)
-    return f"image={image}" if project is None else f"project={project.sha256[:12]} image={image}"
+    source = f"image={image}" if image else f"profile={profile_name(job)}"
+    return source if project is None else f"project={project.sha256[:12]} {source}"
 
 
 def _exit_event(worker: WorkerIndex, last: LastExit) -> dict[str, Any]:

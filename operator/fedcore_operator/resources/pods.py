@@ -341,8 +341,13 @@ def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
 
 
 def _add_resources(container: Manifest, role: RoleProfile) -> Manifest:
-    requests = role.resources.get("requests", {})
-    match container:
-        case {"resources": {"limits": {} as limits}}:  # they are the requests too, unless the job sets those
-            requests = {name: amount for name, amount in requests.items() if name not in limits}
-    return strategic_merge({"resources": {**role.resources, "requests": requests}}, container)
+    """Return the container with the profile's requests and limits for the resources that the job does not mention."""
+    own = container.get("resources") or {}
+    requested, limited = own.get("requests") or {}, own.get("limits") or {}
+    requests = {name: amount for name, amount in role.resources.get("requests", {}).items() if name not in limited}
+    limits = {
+        name: requested.get(name, amount)
+        for name, amount in role.resources.get("limits", {}).items()
+        if name not in requested or "/" in name  # an extended resource, such as a GPU, needs a limit that equals its request
+    }
+    return strategic_merge({"resources": {"requests": requests, **({"limits": limits} if limits else {})}}, container)

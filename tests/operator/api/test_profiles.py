@@ -12,6 +12,7 @@ from fedcore_operator.resources.pods import dry_run_manifests
 from support.cluster_model import Cluster
 from support.operator_objects import make_job, make_settings
 from tests.operator.controller.test_continuation import end, settle
+from tests.operator.controller.test_delivery import see, succeeded
 
 HTTPS = {"ports": [{"port": 443}]}
 KEY = {"name": "AWS_SECRET_ACCESS_KEY", "valueFrom": {"secretKeyRef": {"name": "store", "key": "key"}}}
@@ -198,3 +199,20 @@ def test_a_job_continues_in_its_bucket_with_another_profile():
     cluster.edit(lambda spec: spec.update(rounds=9, profile="large"))
     settle(cluster)
     assert (cluster.status.images.worker, cluster.status.coordinator.attempt, told_url(cluster)) == ("cuda:2", 2, URL)
+
+
+def test_the_image_of_a_job_never_delivers_its_model_with_the_credentials_of_another_profile():
+    cluster = succeeded(coordinator={"image": "mine:1", "checkpoint": {"url": URL}})
+    cluster.settings = SETTINGS
+    cluster.edit(lambda spec: (spec.update(profile="gpu"), spec["coordinator"].pop("image")))
+    assert see(cluster, "bank").serving == ("bank",)
+    pod = cluster.pods_of("coordinator")[-1]["spec"]
+    assert (pod["serviceAccountName"], pod["containers"][0]["image"]) == ("checkpoints", SETTINGS.profiles["gpu"].coordinator.image)
+
+
+def test_a_request_of_the_job_is_not_capped_by_a_limit_of_the_profile():
+    settings = make_settings({"workers": {"resources": {"limits": {"cpu": "4", "memory": "8Gi", "nvidia.com/gpu": 1}}}})
+    requests = {"memory": "16Gi", "nvidia.com/gpu": 2}
+    template = {"spec": {"containers": [{"name": "worker", "resources": {"requests": requests}}]}}
+    worker = dry_run_manifests(make_job({"workers.template": template}), settings)[1]["spec"]["containers"][0]
+    assert worker["resources"] == {"requests": {"cpu": "100m", **requests}, "limits": {"cpu": "4", "nvidia.com/gpu": 2}}

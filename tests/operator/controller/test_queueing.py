@@ -55,10 +55,16 @@ def test_the_coordinator_is_created_when_a_quorum_has_nodes():
     job = Queue()
     assert (job.cluster.status.phase, job.pods, job.minimum("worker-0-1")) == ("Queued", WORKERS, 3)
     assert {job.pod(name)["spec"]["schedulerName"] for name in WORKERS} == {"gang"}
-    assert (job.bind(*WORKERS[:2]).phase, job.pods) == ("Queued", WORKERS)
-    assert (job.bind(WORKERS[2]).phase, job.pods) == ("Starting", ["coordinator-1", *WORKERS])
+    assert (job.bind(*WORKERS[:3]).phase, job.pods) == ("Starting", ["coordinator-1", *WORKERS])
     assert "schedulerName" not in job.pod("coordinator-1")["spec"]
     assert [event.reason for event in job.operator.events] == ["Queued", "Admitted", "Started"]
+
+
+def test_a_gang_that_gets_only_some_of_its_nodes_does_not_hold_them_for_ever():
+    job = Queue({"startupDeadlineSeconds": 100})
+    assert job.bind(WORKERS[0]).phase == "Starting"
+    status = job.settle(after_seconds=101)
+    assert (status.ending or condition(status, "Failed")).reason == "StartupDeadlineExceeded"
 
 
 def test_the_condition_quotes_the_scheduler():

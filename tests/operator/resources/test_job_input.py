@@ -45,9 +45,10 @@ def test_unset_fields_are_left_out_since_a_coordinator_from_before_an_upgrade_ma
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
-        ({}, "image=default"),
+        ({}, "profile=default"),
+        ({"profile": "gpu"}, "profile=gpu"),
         ({"project": {"configMaps": ["a"], "sha256": "a" * 64}, "workers.image": "mine:1"}, "project=aaaaaaaaaaaa image=mine:1"),
-        ({"workers.template": {"spec": {"containers": [{"name": "proxy", "image": "proxy:1"}, {"name": "worker"}]}}}, "image=default"),
+        ({"workers.template": {"spec": {"containers": [{"name": "proxy", "image": "proxy:1"}, {"name": "worker"}]}}}, "profile=default"),
         ({"workers.template": {"spec": {"containers": [{"name": "worker", "image": "mine:2"}]}}}, "image=mine:2"),
     ],
 )
