@@ -11,6 +11,7 @@ from tests.cluster.controlplane import ApiServer
 from tests.cluster.image_store import import_image, link_images, start_containerd
 from tests.cluster.machine import Machine
 from tests.cluster.network import Addresses
+from tests.cluster.packages import search_path
 from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
 from tests.cluster.slots import Slot, control_groups
 
@@ -62,6 +63,7 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
     machine.start(
         "router",
         [
+            *(_repair_ipv6_policies(machine) if addresses.ipv6 else []),
             f"{server.programs}/kube-router",
             "--run-firewall=true",
             "--run-router=false",
@@ -85,6 +87,19 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
             return False
 
     wait_until(f"network policies of {machine.name}", enforces, log=machine.home / "router.log")
+
+
+def _repair_ipv6_policies(machine: Machine) -> list[str]:
+    """Work around two bugs of kube-router 2.1 with IPv6, and return the command to start it with.
+
+    Its rules name the ipsets without the prefix that it gives them, and reject neighbor discovery. So they are edited on their way.
+    """
+    edits = "s/--match-set KUBE/--match-set inet6:KUBE/g; s/-j REJECT *$/! -p icmpv6 -j REJECT/"
+    wrapper = machine.home / "bin/ip6tables-restore"
+    wrapper.parent.mkdir()
+    wrapper.write_text(f"#!/bin/sh\nsed '{edits}' | PATH='{search_path()}' ip6tables-restore \"$@\"\n")
+    wrapper.chmod(0o755)
+    return ["env", f"PATH={wrapper.parent}:{search_path()}"]
 
 
 def volumes(machine: Machine) -> list[dict[str, object]]:
