@@ -20,14 +20,13 @@ def test_a_job_with_a_site_succeeds(tmp_path):
         assert "its network policy is enforced" in tested
         outside.gateway.admit("hospital", tmp_path)
         try:
-            outside.site("hospital", entrypoint="held_task:Held")
             workers = {"replicas": 3, "sites": [{"name": "hospital", "indexes": "0"}]}
             spec = {"rounds": 4, "quorum": {"percent": 100}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}}
-            job = apply_slow_job(cluster, STUDY, "six", spec, hold=3)
-            job.wait_round(3)  # which the operator knows only by polling
+            job = apply_slow_job(cluster, STUDY, "six", spec)
+            job.wait("a poll with both pods registered", lambda status: status.progress is not None and status.progress.registered == 2)
             addresses = [one["ip"] for pod in job.pods() for one in pod["status"]["podIPs"]]
             assert [":" in address for address in addresses] == [True, True, True]
-            job.release()
+            outside.site("hospital")
             assert job.wait_end() == "Completed"
             assert (job.status().result.rounds, job.status().restarts) == (4, 0)
             wait_until("the site's report", lambda: any(tmp_path.glob("hospital/six-*/report.json")))
