@@ -10,6 +10,7 @@ import time
 import pytest
 import safetensors.numpy
 
+from support.limits import HANG_SECONDS
 from support.runs import TASK, children, wait_for_end
 
 pytestmark = pytest.mark.slow
@@ -75,7 +76,7 @@ def test_restarts_while_workers_finish(runs):
     gate = runs.folder / "gate"
     process = runs.start({**PERSONAL, "spec.rounds": 1, "spec.task.parameters.gate": str(gate)})
     calls = [runs.run_dir / "state" / worker / "calls" for worker in WORKERS]
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + HANG_SECONDS
     while not all(path.exists() for path in calls):
         assert time.monotonic() < deadline, "the workers are not told to finish"
         time.sleep(0.02)

@@ -203,7 +203,7 @@ def stop_coordinator(coordinator):
 
 def until(condition):
     """Wait for something that a process does in its own time."""
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_SECONDS
     while not condition():
         assert time.monotonic() < deadline, "it did not happen"
         time.sleep(0.02)

@@ -176,7 +176,7 @@ def children(process):
 def wait_for_file(path: Path):
     """Look without a pause: a temporary file is there for a millisecond, and on a busy machine only what it became is seen."""
     became = path.with_suffix("") if path.suffix == ".tmp" else path
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + HANG_SECONDS
     while not (path.exists() or became.exists()):
         assert time.monotonic() < deadline
 
