@@ -17,6 +17,7 @@ All but ``namespace`` live as long as the session. Where one cannot run, tests a
 they fail.
 """
 
+import fcntl
 import os
 import shutil
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ from tests.cluster.cluster import LocalCluster, start
 from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.images import PROMETHEUS, node_images, reference
 from tests.cluster.kubernetes import Kubernetes, minified
+from tests.cluster.places import cache
 
 NODES = 3
 TEST_SECONDS = 600
@@ -139,11 +141,20 @@ def own_cluster(nodes: int, *, torch: bool = False) -> Iterator[LocalCluster]:
         images = node_images(torch=torch)
     except Unavailable as reason:
         leave_out(f"no test cluster: {reason}")
-    running = start(nodes, images)
+    with start_lock(fcntl.LOCK_SH):
+        running = start(nodes, images)
     try:
         yield running
     finally:
         running.stop()
+
+
+@contextmanager
+def start_lock(mode: int) -> Iterator[None]:
+    """Hold the lock that starts of clusters share. A start clears and takes free slots, so a test that looks at one holds it alone."""
+    with (cache() / "starts.lock").open("w") as lock:
+        fcntl.flock(lock, mode)
+        yield
 
 
 def existing_cluster(kubeconfig: Path, context: str, folder: Path) -> Kubernetes:

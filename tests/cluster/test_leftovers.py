@@ -1,5 +1,6 @@
 """A cluster leaves nothing behind, whether it is stopped, its owner is killed, or its start is cut short."""
 
+import fcntl
 import os
 import signal
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.commands import PATIENCE, wait_until
+from tests.cluster.fixtures import start_lock
 from tests.cluster.slots import leftovers, reap
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -48,13 +50,14 @@ def starter(local_cluster):
         started.append(process)
         return process
 
-    yield start
-    for process in started:
-        process.kill()
-        process.wait()
-        process.stdin.close()
-        process.stdout.close()
-    reap()
+    with start_lock(fcntl.LOCK_EX):
+        yield start
+        for process in started:
+            process.kill()
+            process.wait()
+            process.stdin.close()
+            process.stdout.close()
+        reap()
 
 
 @pytest.fixture
