@@ -270,11 +270,13 @@ def test_the_exit_code_of_watching_is_that_of_the_job(jobs, fedjob, watchers):
 def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     jobs["good"].wait_end()
     everyone = fedjob("logs", "good").splitlines()
-    assert {line.split("]")[0] for line in everyone} == {"[good-coordinator-1", "[good-worker-0-1", "[good-worker-1-1"}
+    workers = [f"[good-worker-{index}-1{container}" for index in (0, 1) for container in ("", "/a-proxy")]
+    assert {line.split("]")[0] for line in everyone} == {"[good-coordinator-1", *workers}
     followed = fedjob("logs", "good", "--role=coordinator", "--follow")
     assert "run_finished" in followed
     assert all(line.startswith("[good-coordinator-1] ") for line in followed.splitlines())
-    assert len(fedjob("logs", "good", "--role=worker", "--index=1", "--tail=1").splitlines()) == 1
+    last_lines = fedjob("logs", "good", "--role=worker", "--index=1", "--tail=1").splitlines()
+    assert sorted(line.split("]")[0] for line in last_lines) == workers[2:]
     jobs["spent"].wait_end()
     spent = next(one.index for one in jobs["spent"].status().worker_indexes if one.gave_up)
     which = ("logs", "spent", "--role=worker", f"--index={spent}")
