@@ -78,10 +78,10 @@ MARKS := slow $(if $(CI),or,and not) apiserver
 test-without-nodes:
 	$(PYTEST) --quiet -m "($(MARKS)) and not ($(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
-# The tests with nodes mostly wait, so they run beside the others. Each process has its own cluster.
-CLUSTERS ?= $(if $(FEDCORE_E2E_KUBECONFIG),0,2)
+# The tests with nodes mostly wait, so they run beside the others. E2E_PROCESSES=2 starts two clusters, which starves those others on two cores.
+E2E_PROCESSES ?= 0
 test-with-nodes:
-	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(CLUSTERS) $(BY_FILE) $$(grep -rl --include 'test_*.py' 'mark\.e2e' tests | sort)
+	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(E2E_PROCESSES) $(BY_FILE) $$(grep -rl --include 'test_*.py' 'mark\.e2e' tests | sort)
 
 test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
 	$(BIN)/python -m pytest -m long --timeout 3600
