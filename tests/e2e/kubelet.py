@@ -6,6 +6,7 @@ No container runs. What the operator sees of a pod, it sees as if one did.
 import asyncio
 import base64
 import json
+import os
 import ssl
 import tempfile
 from collections.abc import AsyncIterator
@@ -120,7 +121,8 @@ class Kubelet:
         key = metadata["namespace"], metadata["labels"][names.JOB_LABEL]
         if key not in self.jobs:
             number = len(self.jobs) + 2
-            self.jobs[key] = Job(address=f"127.1.{number // 250}.{number % 250 + 1}")
+            network = 1 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))  # all coordinators have the same port
+            self.jobs[key] = Job(address=f"127.{network}.{number // 250}.{number % 250 + 1}")
         job = self.jobs[key]
         name = metadata["name"]
         if kind == "DELETED":

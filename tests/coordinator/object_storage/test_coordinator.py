@@ -241,7 +241,7 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
     for continuations in (0, 1):
         other = Pod(tmp_path / f"other-{continuations}", rounds, uid="second", code="image=b", continuations=continuations)
         assert main.run(other.options) == 2
-        assert f"{URL} contains a run of other code (image=a, not image=b); submit a new job with" in other.termination["message"]
+        assert f"{URL} contains a run of other code (image=a, not image=b); this job cannot continue it" in other.termination["message"]
     assert manifest() == before
 
 
