@@ -17,7 +17,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -114,13 +113,16 @@ def measure_coverage(checkout: Path, command: Sequence[str]) -> dict[str, Any]:
         finally:
             for source in sources:
                 Path(importlib.util.cache_from_source(str(source))).unlink(missing_ok=True)
-        missed = [statement for statement, reached in zip(statements, shared.read(), strict=False) if not reached]
+        missed: dict[str, list[int]] = {}
+        for (file, line), reached in zip(statements, shared.read(), strict=False):
+            if not reached:
+                missed.setdefault(file, []).append(line)
     return {
         "bench": "coverage",
         "exit_code": code,
         "seconds": round(seconds),
         "statements": len(statements),
-        "covered_percent": round(100 * (1 - len(missed) / len(statements)), 2),
-        "missed": {file: sorted(line for other, line in missed if other == file) for file in Counter(file for file, _ in missed)},
+        "covered_percent": round(100 * (1 - sum(map(len, missed.values())) / len(statements)), 2),
+        "missed": {file: sorted(lines) for file, lines in missed.items()},
         **machine(),
     }
