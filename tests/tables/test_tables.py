@@ -70,7 +70,7 @@ def test_a_first_record_is_not_taken_for_a_header(tmp_path, lines):
     (tmp_path / "table.csv").write_text("\n".join(lines))
     with pytest.raises(ValueError, match="seems to have no header") as error:
         read_table(tmp_path / "table.csv")
-    assert not any(value in str(error.value).removeprefix(str(tmp_path)) for value in ("Ann", "61", "187"))
+    assert not any(value in str(error.value).replace(str(tmp_path), "") for value in ("Ann", "61", "187"))
 
 
 def test_names_may_have_digits_or_occur_as_values(tmp_path):
