@@ -17,7 +17,7 @@ from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, has_c
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies
-from fedcore_operator.resources.pod_group import add_gang_scheduler, pod_group
+from fedcore_operator.resources.pod_group import add_gang_scheduler, pod_group, with_retry
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
 from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
 from fedcore_operator.resources.service import service
@@ -126,19 +126,21 @@ def plan_actions(status: Status, job: Job, observed: Observation, settings: Oper
     is_refused = any(failure.attempt is None and now < failure.at + CREATE_RETRY for failure in observed.create_failures)
     return (
         *_create_secrets(status, job, new_pods),
-        *(() if is_refused else _apply_shared(status, job, settings)),
+        *(() if is_refused else _apply_shared(status, job, observed, settings, now)),
         *_update_job_input(status, observed, input_json),
         *(_delete(pod) for pod in _leftover_pods(status, observed)),
         *new_pods,
     )
 
 
-def _apply_shared(status: Status, job: Job, settings: OperatorSettings) -> Iterator[Apply]:
+def _apply_shared(status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime) -> Iterator[Apply]:
     """Yield the objects that all pods need."""
     yield Apply(service(job, status.coordinator.attempt))
     yield from map(Apply, network_policies(job, settings))
     if status.gang_scheduler is not None:
-        yield Apply(pod_group(job, status))
+        group = pod_group(job, status)
+        is_waiting = any(pod.index is not None and not (pod.scheduled or pod.terminated) for pod in observed.pods.all)
+        yield Apply(with_retry(group, now) if is_waiting else group)
     if settings.disruption_budget:
         # Two budgets on one pod block every drain, so users who have their own budget delete ours.
         is_new = status.coordinator.attempt == 1 and not status.coordinator.started

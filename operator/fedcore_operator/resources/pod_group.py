@@ -9,14 +9,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.spec.quorum import required
-from fedcore_operator.api.names import POD_GROUP_LABEL, pod_group_name
+from fedcore_operator.api.names import POD_GROUP_LABEL, RETRY_ANNOTATION, pod_group_name
 from fedcore_operator.resources.metadata import Manifest, child_metadata
 from fedcore_operator.resources.template_merge import strategic_merge
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.settings import OperatorSettings
+
+RETRY_SECONDS = 20
+"""How often the scheduler is asked to try again. Longer than the 10 s for which the plugin's chart lets pods wait for their group."""
 
 
 def gang_size(job: Job) -> int:
@@ -41,6 +46,16 @@ def pod_group(job: Job, status: Status) -> Manifest:
         "metadata": child_metadata(job, pod_group_name(job, status.attempt_base)),
         "spec": {"minMember": max(1, gang_size(job))},
     }
+
+
+def with_retry(group: Manifest, now: datetime) -> Manifest:
+    """Return the group with an annotation that changes every `RETRY_SECONDS`.
+
+    The scheduler retries a pod that the plugin has rejected when a PodGroup changes, but not when resources become free. If the plugin
+    has rejected all members of a group, they would otherwise wait for five minutes beside idle GPUs.
+    """
+    period = int(now.timestamp()) // RETRY_SECONDS
+    return {**group, "metadata": {**group["metadata"], "annotations": {RETRY_ANNOTATION: str(period)}}}
 
 
 def add_gang_scheduler(pod: Manifest, job: Job, status: Status, index: int) -> Manifest:

@@ -7,6 +7,7 @@ import pytest
 
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import POD_GROUP_LABEL
+from fedcore_operator.resources.pod_group import RETRY_SECONDS
 from support.cluster_model import Cluster, Operator
 from support.operator_objects import GANG_SETTINGS, SETTINGS, make_spec
 
@@ -119,6 +120,25 @@ def test_a_replacement_joins_the_group_and_the_job_stays_admitted():
     job.bind(*WORKERS[:3])
     job.cluster.remove_pod(job.pod("worker-0-1"))
     assert (job.settle().phase, job.group("worker-0-2")) == ("Starting", group)
+
+
+def test_the_group_keeps_changing_while_a_member_waits_for_a_node():
+    """Only a change of the group makes the scheduler try again with pods that its plugin has rejected."""
+    job = Queue()
+
+    def versions():
+        seen = set()
+        for _ in range(3):
+            job.settle(after_seconds=RETRY_SECONDS)
+            seen.add(json.dumps(job.cluster.objects["PodGroup", job.group("worker-1-1")]))
+        return len(seen)
+
+    assert versions() == 3
+    job.bind(*WORKERS)
+    assert versions() == 1
+    job.cluster.remove_pod(job.pod("worker-0-1"))
+    job.settle()
+    assert versions() == 3
 
 
 def test_workers_that_ended_before_the_operator_saw_them_were_admitted():
