@@ -30,7 +30,7 @@ from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.metrics.pushgateway import await_last_scrape, push
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.server.application import HttpPage
@@ -48,7 +48,7 @@ from fedcore.engine.state import EndRequest
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_create_key
 from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
 from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.reporting.run_directory import (
     RunCompleteError,
@@ -121,6 +121,8 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, str(error), str(EndReason.CHECKPOINT_FAILED), EXIT_FAILED)
     except BucketUnavailableError as error:
         return _refuse(options, str(error), BUCKET_UNAVAILABLE, EXIT_FAILED)
+    except PrefixInUseError as error:
+        return _refuse(options, str(error), PREFIX_IN_USE)
     except SupersededError as error:  # Another coordinator has taken over the run. Do not ask for a restart, which would take it back.
         return _refuse(options, str(error), "Superseded")
     except BucketError as error:

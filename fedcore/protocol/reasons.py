@@ -61,6 +61,8 @@ EXIT_CODE: dict[EndReason, int] = {
 """Exit code of ``fedcore run`` by reason. Others: 2 for a wrong option or job, 4 if the coordinator or cluster cannot be reached."""
 SUCCESSES = frozenset(reason for reason, code in EXIT_CODE.items() if code == 0)
 """Reasons with which a job has succeeded."""
+PREFIX_IN_USE = "PrefixInUse"
+"""Reason of a coordinator that exits because it cannot continue what it finds in its bucket. Its job fails with ``NonRetryableExit``."""
 
 
 class Outcome(StrEnum):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.pods import COORDINATOR
 from fedcore.protocol.progress import Missing
-from fedcore.protocol.reasons import EARLY_STOPS, EndReason
+from fedcore.protocol.reasons import EARLY_STOPS, PREFIX_IN_USE, EndReason
 from fedcore.reporting.views.explanations import (
     CONDITIONS,
     ENDS,
@@ -200,6 +200,12 @@ def _again(snapshot: Snapshot) -> str:
     """Say how to run a job again after its failure."""
     name, namespace, origin = snapshot.name, snapshot.namespace, snapshot.origin
     resume = f"`kubectl fedjob resume {name} -n {namespace}`"
+    if _is_prefix_in_use(snapshot):
+        field = "spec.coordinator.checkpoint.url"
+        if origin is None:
+            return f"delete the job and apply it with another prefix in {field}"
+        moved = origin.with_assignment(field, f"{snapshot.url}-{snapshot.uid[:8]}")
+        return f"start over with another prefix: `{moved.command(name, namespace, '--replace')}`"
     if not (snapshot.claim or snapshot.url):
         return (
             "delete the job and apply it again" if origin is None else f"start over with `{origin.command(name, namespace, '--replace')}`"
@@ -209,6 +215,12 @@ def _again(snapshot: Snapshot) -> str:
     return (
         f"ship your changes and continue the job with `{origin.command(name, namespace, '--continue')}`; {resume} would run the old files"
     )
+
+
+def _is_prefix_in_use(snapshot: Snapshot) -> bool:
+    """Return whether the coordinator has refused the job's location in the bucket. The job cannot change it, so it can never continue."""
+    last = snapshot.status.coordinator.last_exit
+    return last is not None and last.reason == PREFIX_IN_USE
 
 
 def _operator(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
@@ -301,7 +313,7 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         if kept and not snapshot.private:
             yield from ((f"To train further, {how}",) for reason, how in further.items() if reason == end.reason)
     else:
-        explanation = ENDS.get(end.reason, _UNKNOWN)
+        explanation = _UNKNOWN if _is_prefix_in_use(snapshot) else ENDS.get(end.reason, _UNKNOWN)  # `_exits` explains that
         yield reasoned(f"Job {snapshot.name} failed {ago}{_reached(snapshot)}", explanation, end.reason, end.message), explanation.do
     accepted = snapshot.condition("Accepted")
     if accepted is not None and accepted.reason == "Finished":

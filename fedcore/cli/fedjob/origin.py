@@ -25,6 +25,11 @@ class Origin(BaseModel):
     image: str | None = None
     assignments: tuple[tuple[str, str], ...] = ()
 
+    def with_assignment(self, field: str, value: str) -> Origin:
+        """Return the origin with a ``--set`` that replaces any other for this field."""
+        others = (assignment for assignment in self.assignments if assignment[0] != field)
+        return self.model_copy(update={"assignments": (*others, (field, value))})
+
     def command(self, name: str, namespace: str, flag: str) -> str:
         """Return the command that submits the job again, with ``--continue`` or ``--replace``."""
         path = self.path if self.path.startswith("/") else "FOLDER"  # others may have written it, so it must not become an option

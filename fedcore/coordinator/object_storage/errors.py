@@ -3,6 +3,7 @@
 Exception
 └── BucketError                 the location cannot be used; trying again does not help
     ├── BucketUnavailableError  requests have failed for too long; a restart may succeed
+    ├── PrefixInUseError        it contains something that the job cannot continue
     └── SupersededError         another coordinator has taken over the run
 """
 
@@ -13,6 +14,10 @@ class BucketError(Exception):
 
 class BucketUnavailableError(BucketError):
     """Requests have failed for too long. The run can be continued when the store is back."""
+
+
+class PrefixInUseError(BucketError):
+    """The location contains the run of another job or of other code, or unknown objects. Only another prefix helps."""
 
 
 class SupersededError(BucketError):

@@ -21,7 +21,7 @@ import xxhash
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event
 from fedcore.coordinator.object_storage.download import CONCURRENT_REQUESTS, download_file, restore
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.object_storage.manifest import (
     LOGS,
     MANIFEST,
@@ -144,7 +144,7 @@ class WorkingCopy:
                     advice = (
                         "this job cannot continue it, so replace it with one that has another prefix in spec.coordinator.checkpoint.url"
                     )
-                    raise BucketError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
+                    raise PrefixInUseError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
                 continue  # that took time, in which the predecessor may have committed
             writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
             taken = found.model_copy(update={**writer, "serial": found.serial + 1})
@@ -164,7 +164,7 @@ class WorkingCopy:
         if not found.epoch and (other := [key for key in self.bucket.keys() if not key.startswith((PROBES, MANIFEST))]):  # noqa: SIM118
             if Manifest.read(self.bucket)[0].epoch:  # a run has just started there
                 return
-            raise BucketError(f"{url} is not empty ({other[0]}) and has no {MANIFEST}; choose another prefix")
+            raise PrefixInUseError(f"{url} is not empty ({other[0]}) and has no {MANIFEST}; choose another prefix")
         if JOB not in found.files:
             return
         with TemporaryDirectory(dir=run_dir) as folder:
@@ -173,7 +173,7 @@ class WorkingCopy:
             try:
                 check_same_job(job, Path(folder))
             except RunMismatchError as error:
-                raise BucketError(describe_mismatch(error, Path(folder), url)) from None
+                raise PrefixInUseError(describe_mismatch(error, Path(folder), url)) from None
         if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
             raise BucketError(f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose another directory")
 

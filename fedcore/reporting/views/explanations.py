@@ -248,6 +248,7 @@ EXITS = {
         "read pip's output: `{logs} --role worker`; correct the requirements, or build an image if the index has no wheels for them",
     ),
     "RunDirectoryLocked": Explanation("found that its predecessor still uses the run directory"),
+    "PrefixInUse": Explanation("found its prefix in the bucket in use", "{again}"),
     "BucketUnavailable": Explanation("could not reach its bucket", _BUCKET),
     "CheckpointFailed": Explanation("could not write to its volume", "free space on the volume"),
 }

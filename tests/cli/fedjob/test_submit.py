@@ -18,7 +18,7 @@ from fedcore.cli.fedjob.submit import SubmitOptions, check_replaceable, continue
 from fedcore.cli.init import init, templates
 from fedcore.shipping.archive import unpack
 from fedcore.spec.loading import parse_job, resolved
-from support.fedjob_objects import NOW, VALID, snapshot
+from support.fedjob_objects import NOW, VALID, last_exit, snapshot
 from support.fedjob_objects import job as stored
 
 FAILED = ("Failed", "True", "StrategyFailed", "")
@@ -117,6 +117,27 @@ def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(pro
     words.remove(flag)
     monkeypatch.chdir(project.parent)
     assert objects(*words)[1] == first.job
+
+
+def refused_prefix(**fields):
+    """Return a job whose coordinator has found another run in its bucket."""
+    failed = ("Failed", "True", "NonRetryableExit", "")
+    return snapshot(stored(VALID, failed, coordinator={"lastExit": last_exit("PrefixInUse", 2)}, checkpointUrl="s3://bucket/run", **fields))
+
+
+def test_why_prints_only_a_command_with_another_prefix_if_the_prefix_is_in_use(project):
+    first = prepare(project, SubmitOptions("mnist", "ns", assignments=(("spec.coordinator.checkpoint.url", "s3://bucket/run"),)))
+    job = refused_prefix(spec=first.job["spec"], metadata={"annotations": first.annotations})
+    (command,) = re.findall("`(.*?)`", explain(job, NOW))
+    words = shlex.split(command.removeprefix("kubectl fedjob submit "))
+    words.remove("--replace")
+    assert words.count("--set") == 1
+    assert objects(*words)[1]["spec"]["coordinator"]["checkpoint"]["url"] == f"s3://bucket/run-{job.uid[:8]}"
+
+
+def test_why_does_not_resume_a_job_whose_prefix_is_in_use():
+    advice = explain(refused_prefix(spec=BUCKET), NOW).partition("What to do: ")[2]
+    assert advice == "Delete the job and apply it with another prefix in spec.coordinator.checkpoint.url."
 
 
 @pytest.mark.parametrize("annotations", [{}, {ORIGIN_ANNOTATION: "{"}, {ORIGIN_ANNOTATION: '{"path": "--replace"}'}])

@@ -242,6 +242,7 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
         other = Pod(tmp_path / f"other-{continuations}", rounds, uid="second", code="image=b", continuations=continuations)
         assert main.run(other.options) == 2
         assert f"{URL} contains a run of other code (image=a, not image=b); this job cannot continue it" in other.termination["message"]
+        assert other.termination["reason"] == "PrefixInUse"
     assert manifest() == before
 
 

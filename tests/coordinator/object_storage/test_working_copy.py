@@ -12,7 +12,7 @@ from obstore.exceptions import GenericError
 from fedcore.coordinator.object_storage import working_copy
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.download import download_run
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, SupersededError
+from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.object_storage.manifest import MANIFEST, PARTS, Manifest, stored_files
 from fedcore.coordinator.object_storage.working_copy import WorkingCopy
 from fedcore.local.bucket import open_working_copy
@@ -287,7 +287,7 @@ def test_a_log_may_be_shortened_at_a_start(machine):
 def test_another_job_is_refused_and_the_running_one_goes_on(machine, job, message):
     old = machine("old").start()
     before = objects()
-    with pytest.raises(BucketError, match=message):
+    with pytest.raises(PrefixInUseError, match=message):
         machine("new").start(job)
     assert objects() == before
     old.close_round(1)
@@ -295,7 +295,7 @@ def test_another_job_is_refused_and_the_running_one_goes_on(machine, job, messag
 
 def test_a_prefix_with_other_objects_is_refused(machine):
     Bucket(URL, 0).put(MODEL, b"someone's model")
-    with pytest.raises(BucketError, match=rf"not empty \({MODEL}\)"):
+    with pytest.raises(PrefixInUseError, match=rf"not empty \({MODEL}\)"):
         machine("new").start()
     assert objects() == {MODEL: b"someone's model"}
 
