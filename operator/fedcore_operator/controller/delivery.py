@@ -14,15 +14,14 @@ from fedcore.protocol.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Ending
 from fedcore_operator.api import names
 from fedcore_operator.api.names import Role
-from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.controller.actions import Apply, CreateKeySecret, CreatePod, CreateTlsKey, DeletePod, UpdateJobInput
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended
-from fedcore_operator.controller.job_policy import forbidden_fields, trusts_coordinator
+from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.restarts import describe_exit, earliest_start
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume, keeps_checkpoints
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies
-from fedcore_operator.resources.pods import coordinator_pod, current_images, resolve_images
+from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from fedcore_operator.resources.service import service
 from fedcore_operator.resources.template_merge import strategic_merge, template_problems
 
@@ -141,9 +140,7 @@ def plan_delivery(status: Status, job: Job, observed: Observation, settings: Ope
         yield CreateKeySecret()
         yield from [CreateTlsKey(attempt)] if job.spec.security.tls else []
         container = {"name": str(Role.COORDINATOR), "env": [{"name": "FEDCORE_DELIVERY_SECONDS", "value": str(_SERVE_SECONDS)}]}
-        # The images in the status may have been the job's own choice, before it had this profile.
-        choose_images = current_images if trusts_coordinator(profile_of(job, settings.profiles)) else resolve_images
-        manifest = coordinator_pod(job, settings, choose_images(job, settings), attempt, input_json)
+        manifest = coordinator_pod(job, settings, resolve_images(job, settings), attempt, input_json)
         yield CreatePod(None, attempt, strategic_merge(manifest, {"spec": {"containers": [container]}}), claim=None)
     elif pod.job_input != input_json and pod.deletion_deadline is None:
         yield UpdateJobInput(pod.name, pod.uid, input_json)

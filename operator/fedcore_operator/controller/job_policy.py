@@ -57,17 +57,12 @@ def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
     yield f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the administrator to set jobs.projects.allow=always"
 
 
-def trusts_coordinator(profile: Profile) -> bool:
-    """Return whether a profile gives the coordinator a bucket or credentials. Then only the profile's own image may run there."""
-    return bool(profile.bucket or _credentials(profile.coordinator))
-
-
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
     """Yield the ways in which a job could use the coordinator's credentials outside the folder of its namespace.
 
     The same credentials may serve several namespaces. So the job must neither name another location nor run code in the coordinator.
     """
-    if not trusts_coordinator(profile):
+    if not (profile.bucket or _credentials(profile.coordinator)):
         return
     name, coordinator, prefix = profile_name(job), job.spec.coordinator, profile.bucket_prefix(job.namespace)
     url = coordinator.checkpoint.url

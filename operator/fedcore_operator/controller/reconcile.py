@@ -30,7 +30,7 @@ from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, restart_coordinator, restart_workers, worker_attempts
 from fedcore_operator.controller.scale_down import remove_workers
 from fedcore_operator.controller.suspend import is_active, reopen, start, suspend_or_resume
-from fedcore_operator.resources.pods import current_images
+from fedcore_operator.resources.pods import resolve_images
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -111,7 +111,7 @@ def _continue(job: Job, observed: Observation, settings: OperatorSettings, now: 
     """Decide about a job that has ended and asks for more. It keeps its result until its new pods are accepted."""
     status = set_accepted(job.status, job, observed, settings, now).model_copy(update={"observed_generation": job.generation})
     if is_accepted(status, job):
-        status = enqueue(reopen(status, job, observed, current_images(job, settings), now), job, settings, now)
+        status = enqueue(reopen(status, job, observed, resolve_images(job, settings), now), job, settings, now)
         decision = reconcile(replace(job, status=status), observed, settings, now)
         return replace(decision, events=(continued_event(job), *decision.events))
     events = rejected_job_events(job.status, status)

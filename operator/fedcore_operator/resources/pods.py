@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore.spec.status import Images
 from fedcore_operator.api import names
+from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
@@ -50,12 +51,13 @@ _USER = 65532
 
 
 def resolve_images(job: Job, settings: OperatorSettings) -> Images:
-    """Return the images of all attempts. Those in the status win, so that an upgrade of the operator does not change a running job."""
-    return job.status.images or current_images(job, settings)
+    """Return the images for a pod that is created now.
 
-
-def current_images(job: Job, settings: OperatorSettings) -> Images:
-    """Return the images for a job that starts or continues now."""
+    Until the job ends, those in the status win, so that an upgrade of the operator does not change a running job. After that, the job may
+    change its images and its profile. An image that it once chose must not run with the credentials of a profile that would forbid it.
+    """
+    if job.status.images is not None and not is_finished(job.status):
+        return job.status.images
     spec, profile = job.spec, profile_of(job, settings.profiles)
     return Images(coordinator=spec.coordinator.image or profile.coordinator.image, worker=spec.workers.image or profile.workers.image)
 

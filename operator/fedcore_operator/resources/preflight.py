@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from fedcore.spec import API_VERSION, KIND
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.network_policy import dns_rule, network_policies
-from fedcore_operator.resources.pods import coordinator_pod, current_images
+from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
@@ -37,7 +37,7 @@ def preflight_job(profile: str, namespace: str, settings: OperatorSettings) -> M
 
 def preflight_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
     """Return the network policy and the claim, if the job has them, and last the pod."""
-    pod = coordinator_pod(job, settings, current_images(job, settings), 1, "")
+    pod = coordinator_pod(job, settings, resolve_images(job, settings), 1, "")
     claim, url = checkpoint_claim(job, settings, pod), job.spec.coordinator.checkpoint.url
     policies = network_policies(job, settings)[:1]
     for policy in policies:

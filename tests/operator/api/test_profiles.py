@@ -201,6 +201,12 @@ def test_a_job_continues_in_its_bucket_with_another_profile():
     assert (cluster.status.images.worker, cluster.status.coordinator.attempt, told_url(cluster)) == ("cuda:2", 2, URL)
 
 
+def test_the_dry_run_of_a_continuation_has_the_images_that_will_run():
+    cluster = end(started(make_settings(gpu=GPU, large={**GPU, "workers": {"image": "cuda:2"}}), profile="gpu"))
+    job = make_job({"profile": "large"}, status=cluster.status)
+    assert dry_run_manifests(job, cluster.settings)[1]["spec"]["containers"][0]["image"] == "cuda:2"
+
+
 def test_the_image_of_a_job_never_delivers_its_model_with_the_credentials_of_another_profile():
     cluster = succeeded(coordinator={"image": "mine:1", "checkpoint": {"url": URL}})
     cluster.settings = SETTINGS
