@@ -49,7 +49,7 @@ from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_cre
 from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
-from fedcore.protocol.run_files import JOB, LEDGER, RESULTS, SPOOL, STATE
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.reporting.run_directory import (
     RunCompleteError,
     RunDirectoryLockedError,
@@ -60,8 +60,8 @@ from fedcore.reporting.run_directory import (
     find_undelivered,
     lock_run_dir,
     name_process,
-    read_code,
     read_end,
+    read_events,
     reopen_run,
 )
 from fedcore.reporting.run_state import RunState
@@ -264,7 +264,7 @@ class Coordinator:
         try:
             check_same_run(job, run_dir)
         except RunMismatchError as error:
-            if self._input.code != read_code(run_dir):
+            if self._input.code != RunState.of(read_events(run_dir / EVENTS)).code:
                 raise StartupError(f"the job's code would not run, because {self.storage.describe(error)}") from None
             return repeat_end(end, run_dir, termination_file, f"cannot continue: {self.storage.describe(error)}")
         return None
@@ -386,8 +386,8 @@ class Coordinator:
             if resumed is not None:
                 append_missing_events(event_log, resumed)
             event_log.append(CoordinatorResumed(round=engine.current_round + 1, version=engine.version))
-            if (previous := read_code(options.run_dir)) != self._input.code:
-                event_log.append(CodeChanged(round=engine.current_round + 1, code=self._input.code, previous=previous))
+            if past.code != self._input.code:
+                event_log.append(CodeChanged(round=engine.current_round + 1, code=self._input.code, previous=past.code))
             if past.size is None or engine.size != past.size.model_dump(include=set(engine.size)):
                 event_log.append(SpecChanged(**engine.size))
         for event in recovery.events:

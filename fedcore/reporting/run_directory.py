@@ -25,7 +25,6 @@ from fedcore._util.text import count
 from fedcore.aggregation.tensors.request import REQUEST, model_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.events import (
-    CodeChanged,
     Event,
     ModelDelivered,
     RunContinued,
@@ -160,12 +159,6 @@ def read_event(line: bytes) -> Event | None:
 def read_run_id(run_dir: Path) -> str:
     """Return the id of the run in a directory; an empty string if none has started."""
     return next((event.run_id for event in read_events(run_dir / EVENTS, RunStarted)), "")
-
-
-def read_code(run_dir: Path) -> str | None:
-    """Return the code that a run has last used, as `RunStarted` describes it; None if it has not started, or ran outside a cluster."""
-    events = read_events(run_dir / EVENTS, RunStarted, CodeChanged)
-    return [None, *(event.code for event in events if isinstance(event, RunStarted | CodeChanged))][-1]
 
 
 def read_end(run_dir: Path) -> RunFinished | None:

@@ -14,6 +14,7 @@ from fedcore.protocol.events import (
     ClientStateLost,
     ClientsUnbatched,
     ClockJumped,
+    CodeChanged,
     Event,
     FileDamaged,
     FinishFailed,
@@ -71,6 +72,8 @@ class RunState:
     last: Event | None = None
     size: RunStarted | SpecChanged | None = None
     """The last event with the numbers of rounds, workers and required updates."""
+    code: str | None = None
+    """The code that the run has last used, as `RunStarted` describes it; None outside a cluster."""
     checkpointed: int | None = None
     """The newest version that should be on disk."""
     stopped_early: bool = False
@@ -153,7 +156,9 @@ class RunState:
         self.last = event
         match event:
             case RunStarted():
-                self.started, self.size = self.started or event, event
+                self.started, self.size, self.code = self.started or event, event, event.code
+            case CodeChanged():
+                self.code = event.code
             case SpecChanged():
                 self.size = event
             case WorkerRegistered():
