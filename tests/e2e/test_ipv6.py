@@ -2,18 +2,19 @@
 
 import pytest
 
-from support.ipv6 import has_ipv6
+from support.ipv6 import require_ipv6
 from tests.cluster.commands import wait_until
 from tests.cluster.fixtures import own_cluster
 from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.jobs import apply_slow_job
 from tests.e2e.test_gateway import Outside
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")]
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 
 def test_a_job_with_a_site_succeeds(tmp_path):
     """This takes every connection: probes, the operator's watches and polls, workers, and a site through the gateway and its hub."""
+    require_ipv6()
     with own_cluster(2, ipv6=True) as cluster:
         outside = Outside(Gateway(cluster), tmp_path)
         tested = cluster.helm("test", "fedcore", f"--namespace={SYSTEM}", "--logs", "--timeout=300s")

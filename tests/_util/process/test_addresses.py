@@ -14,10 +14,9 @@ from fedcore.coordinator.server.application import HttpPage
 from fedcore.coordinator.server.server import HttpServer
 from fedcore.worker.metrics import WorkerMetrics
 from fedcore_operator.runtime.progress_poller import fetch_progress
-from support.ipv6 import has_ipv6
+from support.ipv6 import require_ipv6
 from support.operator_objects import make_progress
 
-LOOPBACKS = ["127.0.0.1", pytest.param("::1", marks=pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6"))]
 PROGRESS = make_progress()
 
 
@@ -54,8 +53,10 @@ def scrape_worker(address):
         return response.read()
 
 
-@pytest.mark.parametrize("address", LOOPBACKS)
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
 def test_listeners_take_both_families(address):
+    if address == "::1":
+        require_ipv6()
     assert poll_coordinator(address) == PROGRESS
     assert b"fedcore_build_info" in scrape_worker(address)
 
