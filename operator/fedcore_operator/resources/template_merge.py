@@ -109,6 +109,13 @@ def _container_problems(container: Mapping[str, Any], path: str, variables: tupl
     for mount in container.get("volumeMounts", []):
         if _is_reserved(str(mount.get("mountPath", ""))):
             yield f"{path}.volumeMounts: {mount['mountPath']} is reserved for the operator"
+    resources = container.get("resources", {})
+    if not isinstance(resources, dict):
+        yield f"{path}.resources: must be a mapping"
+        return
+    for name in ("requests", "limits"):
+        if not isinstance(resources.get(name, {}), dict):
+            yield f"{path}.resources.{name}: must be a mapping"
 
 
 def _metadata_problems(metadata: Any, path: str) -> Iterator[str]:

@@ -79,6 +79,8 @@ def containers(**fields):
         pytest.param({"spec": {"volumes": [{"name": "fedcore-run"}]}}, "the name fedcore-run is reserved", id="volume"),
         pytest.param(containers(env=[{"name": "FEDCORE_INDEX"}]), "FEDCORE_INDEX is set by the operator", id="variable"),
         pytest.param(containers(env={}), "containers[0].env: must be a list", id="env is a mapping"),
+        pytest.param(containers(resources=[{"limits": {}}]), "containers[0].resources: must be a mapping", id="resources are a list"),
+        pytest.param(containers(resources={"limits": 2}), "containers[0].resources.limits: must be a mapping", id="limits are a number"),
         pytest.param(containers(volumeMounts=[{"mountPath": "/etc/fedcore/x"}]), "/etc/fedcore/x is reserved", id="mount"),
         pytest.param(
             containers(volumeMounts=[{"mountPath": "//run/./fedcore"}]), "is reserved for the operator", id="mount, written differently"
