@@ -103,6 +103,8 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             "wrong",
             {"workers": two | {"template": {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}}},
         ),
+        apply_job(cluster, namespace, "blocked", {"workers": {"replicas": 1}, "coordinator": BLOCKED}),
+        apply_job(cluster, namespace, "full", {"workers": {"replicas": 1, "template": OVERFILLS, "maxRestartsPerWorker": 0}}),
         apply_job(cluster, namespace, "forbidden", {"workers": two | {"template": {"spec": {"hostNetwork": True}}}}),
     ]
     by_name = {job.name: job for job in applied}
@@ -203,9 +205,8 @@ def test_what_a_job_waits_for_is_said(jobs, fedjob):
         assert words in told, told
 
 
-@pytest.mark.long
-def test_a_bucket_that_cannot_be_reached_is_named_with_the_remedy(operator, cluster, namespace, fedjob):
-    job = apply_job(cluster, namespace, "blocked", {"workers": {"replicas": 1}, "coordinator": BLOCKED})
+def test_a_bucket_that_cannot_be_reached_is_named_with_the_remedy(jobs, fedjob):
+    job = jobs["blocked"]
     job.wait("the bucket", lambda _: job.condition("CoordinatorReady")[1] == "BucketUnavailable")
     told = fedjob("why", "blocked")
     for words in ("s3://bucket/run is unavailable", "NetworkPolicy blocked-coordinator", "profiles.default.coordinator.egress"):
@@ -300,9 +301,9 @@ def test_what_cannot_be_done_is_said(jobs, fedjob, arguments, code, words):
     assert out == ""
 
 
-@pytest.mark.long
-def test_a_worker_that_overfills_its_volume_has_failed(operator, cluster, namespace, fedjob):
-    job = apply_job(cluster, namespace, "full", {"workers": {"replicas": 1, "template": OVERFILLS, "maxRestartsPerWorker": 0}})
+def test_a_worker_that_overfills_its_volume_has_failed(jobs, fedjob, operator):
+    """This comes last, since the kubelet measures volumes only from time to time."""
+    job = jobs["full"]
     assert job.wait_end() == "QuorumUnreachable", operator.log()
     assert job.status().workers.disruptions == 0
     told = fedjob("why", "full")

@@ -10,11 +10,7 @@ from tests.e2e.conftest import CHART
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import apply_slow_job
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.long,
-    pytest.mark.skipif(not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes")]
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +61,7 @@ def gpu_holders(job):
     return [pod["metadata"]["name"] for pod in workers if "nodeName" in pod["spec"] and pod["status"]["phase"] in {"Pending", "Running"}]
 
 
-@pytest.mark.parametrize("repetition", range(1, 11))
+@pytest.mark.parametrize("repetition", [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))])
 def test_two_jobs_that_do_not_fit_together_take_turns(apply, operator, namespace, tmp_path, repetition):
     jobs = [apply(name, replicas=3, percent=100) for name in ("one", "two")]
     start_together(*jobs)
