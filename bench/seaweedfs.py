@@ -7,13 +7,13 @@ import http.client
 import json
 import os
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from bench.ports import free_port
 from fedcore._util.files.lock import lock_file
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str,
         identity = {"name": "fedcore", "credentials": [_KEYS], "actions": ["Admin", "Read", "Write", "List"]}
         (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
         flags = [f"{service}.port{kind}" for service in _SERVICES for kind in ("", ".grpc")]
-        ports = dict(zip(flags, _free_ports(len(flags)), strict=True))
+        ports = {flag: free_port() for flag in flags}
         options = {"ip": host, "dir": folder, "s3.config": folder / "s3.json", "s3.localSocket": folder / "s3.sock", **ports}
         options |= {"s3.port.iceberg": 0, "filer.localSocket": folder / "filer.sock", "master.peers": "none"}
         options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}  # volumes grow only as they are filled
@@ -92,11 +92,6 @@ def _wait_for_volumes(variables: Mapping[str, str]) -> None:
     for _ in range(2):
         obstore.put(store, "ready", b"ready")
     obstore.delete(store, "ready")
-
-
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 def _request(host: str, port: int, method: str, path: str) -> bool:

@@ -1,12 +1,12 @@
 """An API server alone, with etcd and the controllers that keep its objects in order, on loopback: no root, no nodes."""
 
 import os
-import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from bench.ports import free_port
 from tests.cluster.build import programs
 from tests.cluster.commands import PATIENCE
 from tests.cluster.controlplane import ApiServer, controllers, etcd
@@ -33,7 +33,7 @@ def apiserver(folder: Path, extra: Sequence[str] = ()) -> Iterator[Kubernetes]:
         More arguments of the API server.
     """
     built = programs()
-    etcd_port, peer_port, port = free_ports(3)
+    etcd_port, peer_port, port = free_port(), free_port(), free_port()
     authority = make_authority(folder / "authority")
     server = ApiServer(built, authority, "127.0.0.1", port, etcd_port)
     kubeconfig = authority.kubeconfig(folder / "admin.kubeconfig", server.url, "/O=system:masters/CN=admin")
@@ -62,12 +62,3 @@ def guard(built: Path, arguments: Sequence[str], log: Path, ending: int) -> subp
         return subprocess.Popen(
             [built / "init", "-until-eof", *arguments], stdin=ending, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
         )
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports of loopback that nobody listens at."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listening.getsockname()[1] for listening in sockets]
-    for listening in sockets:
-        listening.close()
-    return ports

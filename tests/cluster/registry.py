@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.apiserver import free_ports, guard
+from bench.ports import free_port
+from tests.cluster.apiserver import guard
 from tests.cluster.build import programs
 from tests.cluster.cluster import LocalCluster
 from tests.cluster.commands import wait_until
@@ -76,7 +77,7 @@ class Registry:
 @contextmanager
 def registry(folder: Path) -> Iterator[Registry]:
     """Run one on this machine's loopback, with all it holds in ``folder``. It ends with this process, however that ends."""
-    (port,) = free_ports(1)
+    port = free_port()
     running = Registry(folder, port)
     configuration = {
         "version": "0.1",

@@ -4,12 +4,13 @@ import time
 
 import pytest
 
+from bench.ports import free_port
 from support.eventful import JOB, NAME, run_eventfully
 from support.limits import HANG_SECONDS
 from support.prometheus import serve
 from support.rules import RULES
 from support.runs import Runs, hold, release
-from support.watched import Watched, free_port, target
+from support.watched import Watched, target
 
 BRIEF = "brief"
 RARELY_SECONDS = 5

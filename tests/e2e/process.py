@@ -1,10 +1,8 @@
 """The operator as a process of this machine, with the rights that the chart gives it and no others."""
 
-import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import urllib.error
@@ -15,6 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from bench.ports import free_port
 from fedcore._util.process.addresses import host_port
 from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
@@ -48,7 +47,7 @@ class Site:
         settings : str
             ``log_level`` is ``FEDCORE_LOG_LEVEL``, and so on.
         """
-        health, metrics = _free_ports(2)
+        health, metrics = free_port(), free_port()
         environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy") and "FEDCORE" not in name}
         given = {
             "operator_namespace": self.namespace,
@@ -165,9 +164,3 @@ def _kubeconfig(cluster: Kubernetes, namespace: str, path: Path) -> None:
         user["user"] = {"token": token}
     path.touch(mode=0o600)
     path.write_text(json.dumps(config), "utf-8")
-
-
-def _free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as held:
-        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [listening.getsockname()[1] for listening in sockets]

@@ -11,8 +11,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
+from bench.ports import free_port  # noqa: E402
 from support.browser import Tab  # noqa: E402
-from support.watched import free_port  # noqa: E402
 
 ASSETS = ROOT / "docs/assets"
 

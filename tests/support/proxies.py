@@ -11,12 +11,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from bench.ports import free_port
 from fedcore.protocol.auth.certificates import authority
 from support.coordinator import until
 from support.programs import program
 from support.prometheus import Server
 from support.tls import DAY
-from support.watched import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -32,12 +31,6 @@ class Watched:
         selector = f'{metric}{{namespace="{NAMESPACE}", federatedjob="{self.job}"}}'
         samples = self.prometheus.query(f"max by ({', '.join(labels)}) (last_over_time({selector}[{self.span_seconds}s]))", self.end)
         return {tuple(found.get(label, "") for label in labels): value for found, value in samples}
-
-
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return sock.getsockname()[1]
 
 
 def target(port: int) -> dict:

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from bench.ports import free_port
 from fedcore.cli import runs
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
@@ -180,11 +181,6 @@ class Study:
     @property
     def model(self):
         return hashlib.sha256(self.bucket.get(MODEL)[0]).hexdigest()
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 @pytest.fixture
