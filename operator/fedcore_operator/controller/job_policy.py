@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore_operator.api.names import QUEUE_LABEL, Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
+from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -69,6 +70,9 @@ def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
     if url is not None and not (prefix and url.startswith(prefix)):
         rule = f"allows only locations below {prefix}" if prefix else "has no bucket"
         yield f"spec.coordinator.checkpoint.url: {url} is forbidden; the profile {name} {rule}"
+    if url is not None and has_checkpoint_volume(job):
+        # Others can write to a volume. A link in it could make the coordinator upload its own credentials.
+        yield f"spec.coordinator.checkpoint.url together with a volume is forbidden; the profile {name} gives the coordinator credentials"
     template = coordinator.template or {}
     pod = template.get("spec", {})
     fields = [

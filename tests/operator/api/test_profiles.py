@@ -123,6 +123,10 @@ WAYS_AROUND = {
         {"profile": "gpu", "coordinator.template": {"metadata": {"annotations": {"eks.amazonaws.com/skip-containers": ""}}}},
         "metadata.annotations",
     ),
+    "a volume with links to the credentials": (
+        {"profile": "gpu", "coordinator.checkpoint": {"url": URL, "volumeClaimTemplate": {}}},
+        "checkpoint.url together with a volume",
+    ),
     "the account for workers": ({"profile": "gpu", "workers.template": {"spec": {"serviceAccountName": "checkpoints"}}}, "AccountName"),
     "the account without the profile": ({"coordinator.template": {"spec": {"serviceAccount": "checkpoints"}}}, "serviceAccount"),
     "the Secret for workers": ({"workers.template": {"spec": {"containers": [{"name": "worker", "env": [KEY]}]}}}, "secretKeyRef"),
