@@ -36,7 +36,7 @@ managedNodeGroups:
     spot: true
     minSize: 0
     maxSize: 8
-    desiredCapacity: 2
+    desiredCapacity: 1                     # a new account's spot quota is 5 vCPUs
     volumeSize: 60
     privateNetworking: true
     disablePodIMDS: true
