@@ -8,8 +8,8 @@ spec:
   role: KarpenterNodeRole-fedcore
   amiSelectorTerms:
     - alias: al2023@latest                 # pin a version in production, because a new `latest` replaces the nodes
-  subnetSelectorTerms:
-    - tags: {karpenter.sh/discovery: fedcore}
+  subnetSelectorTerms:                     # the private subnets, as for the node groups
+    - tags: {karpenter.sh/discovery: fedcore, kubernetes.io/role/internal-elb: "1"}
   securityGroupSelectorTerms:
     - tags: {karpenter.sh/discovery: fedcore}
   blockDeviceMappings:
