@@ -68,7 +68,7 @@ jobs:
       url: ""                      # package index for requirements that the image lacks. Empty: such projects are refused
       secret: ""                   # Secret with its username and password, in the jobs' namespaces. Whoever submits a job there can read it
       egress: []                   # egress rules that lead to it, for the pods of projects with requirements
-  admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level
+  admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level, and no jobs but those of `helm test`
   logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
   gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/gang-scheduling.md)

@@ -4,7 +4,9 @@ import json
 
 import pytest
 
+from fedcore.spec.crd import JOBS, definition_yaml
 from fedcore_operator.resources.pods import dry_run_manifests
+from fedcore_operator.resources.preflight import preflight_job
 from support.operator_objects import SETTINGS, make_job
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
@@ -19,11 +21,11 @@ class Release:
     def __init__(self, kubernetes, own, jobs):
         self.kubernetes, self.own, self.jobs = kubernetes, own, jobs
 
-    def refusal(self, pod, *who):
-        """Return why the API server would not create a pod for somebody, the operator's account by default; empty if it would."""
+    def refusal(self, manifest, *who):
+        """Return why the API server would not create an object for somebody, the operator's account by default; empty if it would."""
         who = who or (f"--as=system:serviceaccount:{self.own}:bound",)
         try:
-            self.kubernetes.kubectl("create", "--dry-run=server", "--filename=-", *who, stdin=json.dumps(pod))
+            self.kubernetes.kubectl("create", "--dry-run=server", "--filename=-", *who, stdin=json.dumps(manifest))
         except ClusterError as error:
             return str(error)
         return ""
@@ -82,6 +84,18 @@ def test_only_pods_of_jobs_and_none_beside_the_authority(release):
     assert "that a FederatedJob owns" in release.refusal(pod)
     pod, _ = release.pods(namespace=release.own)
     assert "in its own namespace" in release.refusal(pod)
+
+
+def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserver):
+    apiserver.kubectl("apply", "--server-side", "--force-conflicts", "--filename=-", stdin=definition_yaml(JOBS))
+    apiserver.kubectl("wait", "--for=condition=Established", "--timeout=180s", "crd/federatedjobs.fedcore.dev")
+    job = preflight_job("default", release.jobs, SETTINGS)
+    running = {**job, "spec": {**job["spec"], "suspend": False}}
+    renamed = {**job, "metadata": {"name": "other", "namespace": release.jobs}}
+    wait_until("the policy in force", lambda: "jobs of helm test" in release.refusal(running))
+    assert "jobs of helm test" in release.refusal(renamed)
+    assert release.refusal(job) == ""
+    assert release.refusal(running, "--as=somebody", "--as-group=system:masters") == ""
 
 
 def test_others_are_not_bound(release):

@@ -63,4 +63,32 @@ metadata:
 spec:
   policyName: {{ .Release.Namespace }}-{{ include "fedcore.name" . }}
   validationActions: [Deny]
+---
+# The account may create jobs only for `helm test`, whose jobs are suspended. It has no permission to resume them.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ .Release.Namespace }}-{{ include "fedcore.name" . }}-jobs
+  labels: {{- include "fedcore.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [fedcore.dev], apiVersions: ["*"], resources: [federatedjobs], operations: [CREATE]}
+  matchConditions:
+    - name: operator
+      expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "fedcore.serviceAccount" . }}'
+  validations:
+    - reason: Forbidden
+      message: the operator may only create the suspended jobs of helm test
+      expression: object.spec.suspend && object.metadata.name.startsWith('helm-test-')
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ .Release.Namespace }}-{{ include "fedcore.name" . }}-jobs
+  labels: {{- include "fedcore.labels" . | nindent 4 }}
+spec:
+  policyName: {{ .Release.Namespace }}-{{ include "fedcore.name" . }}-jobs
+  validationActions: [Deny]
 {{- end }}
