@@ -6,8 +6,8 @@ There are two steps, so that the slow first one is cached if only code changes:
     install.py package
 
 /opt/fedcore contains neither pip nor the build backend. Every package that is downloaded, those that build included, must have a hash of
-requirements.lock, and no code of a package runs before. Packages of the base image are used as they are. /etc/pip.conf, which the build may
-mount as a secret, configures the package sources.
+requirements.lock, and no code of a package runs before. The packages in --from-base must be in the base image, in versions that FedCore
+supports. /etc/pip.conf, which the build may mount as a secret, configures the package sources.
 """
 
 import argparse
@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections.abc import Collection
 from pathlib import Path
 
 TARGET = Path("/opt/fedcore")
@@ -34,7 +35,7 @@ def dependencies(extras: list[str], from_base: list[str]) -> None:
     project = described["project"]
     _install(TOOLS, described["dependency-groups"]["images"])
     wanted = project["dependencies"] + [requirement for extra in extras for requirement in project["optional-dependencies"][extra]]
-    _install(TARGET, [requirement for requirement in wanted if _name(requirement) not in from_base])
+    _install(TARGET, wanted, from_base)
     # Tests are a fifth of numpy.
     for tests in [path for path in TARGET.glob("lib/python*/site-packages/numpy/**/tests") if path.is_dir()]:
         shutil.rmtree(tests)
@@ -50,27 +51,32 @@ def package() -> None:
     _run(TOOLS / "bin/cyclonedx-py", "environment", "--output-reproducible", f"--output-file={PACKAGE_LIST}", TARGET / "bin/python")
 
 
-def locked(lock: str, requirements: list[str]) -> str:
-    """Return the entries of the lock for these requirements and for all that they may need.
+def locked(lock: str, requirements: list[str], without: Collection[str] = ()) -> str:
+    """Return the entries of the lock for these requirements and for all that they may need, except for the packages in ``without``.
 
     Below each entry stands what needs it. That may be an extra which is not wanted here, so there can be a few entries too many.
     """
     entries = {entry: set(re.findall(r"^    #(?: via|  ) ([\w.-]+)$", entry, re.MULTILINE)) for entry in re.split(r"\n(?=\w)", lock)}
     needed: set[str] = set()
-    more = {_name(requirement) for requirement in requirements}
+    more = {_name(requirement) for requirement in requirements} - {*without}
     while more:
         needed |= more
-        more = {_name(entry) for entry, parents in entries.items() if parents & needed} - needed
+        more = {_name(entry) for entry, parents in entries.items() if parents & needed} - needed - {*without}
     return "\n".join(entry for entry in entries if _name(entry) in needed)
 
 
-def _install(environment: Path, requirements: list[str]) -> None:
-    """Download wheels, which pip compares with the hashes of the lock, and install from these alone."""
+def _install(environment: Path, requirements: list[str], from_base: Collection[str] = ()) -> None:
+    """Download wheels, which pip compares with the hashes of the lock, and install from these alone.
+
+    There are no wheels for the packages in ``from_base``, so pip fails if the base image's versions do not meet the requirements.
+    """
     with tempfile.TemporaryDirectory() as folder:
         entries = Path(folder) / "requirements.txt"
-        entries.write_text(locked(Path("requirements.lock").read_text(encoding="utf-8"), requirements), encoding="utf-8")
+        entries.write_text(locked(Path("requirements.lock").read_text(encoding="utf-8"), requirements, from_base), encoding="utf-8")
         _pip("download", "--require-hashes", "--no-deps", "--only-binary=:all:", f"--dest={folder}", f"--requirement={entries}")
-        _pip("--python", environment / "bin/python", "install", "--ignore-installed", "--no-index", f"--find-links={folder}", *requirements)
+        # Without --isolated, pip's environment variables could add other folders of wheels.
+        options = ["--isolated", "--no-index", f"--find-links={folder}", "--upgrade", "--upgrade-strategy=eager"]
+        _pip("--python", environment / "bin/python", "install", *options, *requirements)
 
 
 def _name(requirement: str) -> str:

@@ -1,9 +1,8 @@
 # A worker. Build from the repository's root; `make images` does.
 #   BASE_IMAGE  any image with Python >= 3.11, its venv module and libstdc++
 #   TORCH_FROM  pypi: torch and torchvision from PyPI, with CUDA, about 6 GB;
-#               base: torch, torchvision and numpy of the base image, for example Debian's python3-torch;
+#               base: torch, torchvision and numpy of the base image, for example conda-forge's, in versions that pyproject.toml allows;
 #               none: only numpy
-# pypi and none include the extras privacy and tables. They would replace the numpy of base, which its torch was built for.
 ARG BASE_IMAGE=docker.io/library/python:3.12-slim
 
 FROM ${BASE_IMAGE} AS build
@@ -13,7 +12,7 @@ COPY images/install.py pyproject.toml requirements.lock ./
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
     case "${TORCH_FROM}" in \
       pypi) python3 install.py dependencies --extra torch privacy tables ;; \
-      base) python3 install.py dependencies --extra torch --from-base torch torchvision numpy ;; \
+      base) python3 install.py dependencies --extra torch privacy tables --from-base torch torchvision numpy ;; \
       none) python3 install.py dependencies --extra privacy tables ;; \
       *) echo "TORCH_FROM must be pypi, base or none" >&2; exit 2 ;; \
     esac

@@ -8,6 +8,7 @@ import fcntl
 import hashlib
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -26,6 +27,7 @@ TAG = "test"
 BASE_SECONDS = 1800
 PRIVATE_MOUNTS = ("unshare", "--mount", "--propagation=private")
 """Before what calls buildah, since it leaves its storage mounted on itself."""
+CONDA = "/opt/conda"
 UNUSED_FILES = ("/usr/share/doc/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/man/*")
 
 
@@ -34,11 +36,16 @@ class Base:
     """A Debian root file system with Python, and what it has beyond that."""
 
     packages: tuple[str, ...]
+    conda_packages: tuple[str, ...] = ()
+    """From conda-forge, in `CONDA`, whose programs come first in the path."""
 
     def recipe(self) -> list[str]:
         """Options of mmdebstrap."""
         left_out = [f"--dpkgopt=path-exclude={pattern}" for pattern in UNUSED_FILES]
-        return ["--mode=root", "--variant=essential", f"--include={','.join(self.packages)}", *left_out, _suite()]
+        create = f'micromamba create --yes --quiet --prefix "$1{CONDA}" --relocate-prefix {CONDA} --always-copy'
+        conda = f"{create} --override-channels --channel conda-forge {shlex.join(self.conda_packages)}"
+        hooks = [f"--customize-hook=MAMBA_ADD_PIP_AS_PYTHON_DEPENDENCY=false {conda}"] if self.conda_packages else []
+        return ["--mode=root", "--variant=essential", f"--include={','.join(self.packages)}", *left_out, *hooks, _suite()]
 
     @property
     def reference(self) -> str:
@@ -50,14 +57,14 @@ PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates"))
 PROMETHEUS = Base(("prometheus",))
 """What scrapes jobs in tests; Debian's package is all of the image."""
 HAPROXY = Base(("haproxy",))
-TORCH = Base((*PYTHON.packages, "python3-torch", "python3-torchvision"))
+TORCH = Base(("libstdc++6", "ca-certificates"), ("python=3.12", "pytorch-cpu=2.13", "torchvision", "libblas=*=*openblas"))
 
 TEST_IMAGES: dict[str, tuple[Image, Base]] = {
     "operator": (IMAGES["operator"], PYTHON),
     "gateway": (IMAGES["gateway"], HAPROXY),
     "coordinator": (IMAGES["coordinator"], PYTHON),
     "worker-numpy": (IMAGES["worker-numpy"], PYTHON),
-    # PyPI's torch is 6 GB with CUDA; Debian's is for the CPU and a tenth of that.
+    # PyPI's torch is 6 GB with CUDA; Debian's is too old, so this is conda-forge's for the CPU.
     "worker": (Image("worker", arguments={"TORCH_FROM": "base"}), TORCH),
 }
 
@@ -187,7 +194,7 @@ def ensure_base(base: Base, buildah: list[str]) -> None:
         return
     tree = _folder() / "base.tar"
     run(["mmdebstrap", *base.recipe(), tree, *_sources()], seconds=BASE_SECONDS)
-    recipe = f"FROM scratch\nADD {tree.name} /\n"
+    recipe = f"FROM scratch\nADD {tree.name} /\n" + (f"ENV PATH={CONDA}/bin:/usr/bin:/bin\n" if base.conda_packages else "")
     run([*buildah, "build", f"--tag={base.reference}", "--isolation=chroot", "--file=-", tree.parent], stdin=recipe, seconds=600)
     tree.unlink()
 

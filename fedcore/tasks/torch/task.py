@@ -1,4 +1,4 @@
-"""A complete task from a PyTorch module, an optimizer, a loss and data. Needs PyTorch 1.13 or later.
+"""A complete task from a PyTorch module, an optimizer, a loss and data.
 
 On a CPU, training with the same weights, seed, data and number of threads gives the same bytes. ``FEDCORE_TORCH_THREADS`` sets the number
 of threads. The default is 1, because several workers may share a machine.
@@ -456,9 +456,7 @@ class TorchTask:
         _map_blocks(1 << 20)
         with publicly_seeded(seed):
             module = self._make_module()
-        largest = max(
-            (tensor.numel() * tensor.element_size() for tensor in module.parameters()), default=0
-        )  # Debian's PyTorch has no nbytes
+        largest = max((tensor.nbytes for tensor in module.parameters()), default=0)
         _map_blocks(largest if largest >= 16 << 20 else 32 << 20)  # gradients of large parameters, too
         return module
 
