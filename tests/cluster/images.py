@@ -44,7 +44,7 @@ class Base:
         left_out = [f"--dpkgopt=path-exclude={pattern}" for pattern in UNUSED_FILES]
         create = f'micromamba create --yes --quiet --prefix "$1{CONDA}" --relocate-prefix {CONDA} --always-copy'
         conda = f"{create} --override-channels --channel conda-forge {shlex.join(self.conda_packages)}"
-        hooks = [f"--customize-hook=MAMBA_ADD_PIP_AS_PYTHON_DEPENDENCY=false {conda}"] if self.conda_packages else []
+        hooks = [f"--customize-hook={conda}"] if self.conda_packages else []
         return ["--mode=root", "--variant=essential", f"--include={','.join(self.packages)}", *left_out, *hooks, _suite()]
 
     @property

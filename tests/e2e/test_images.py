@@ -75,7 +75,7 @@ def test_fedcore_starts(image, cluster, namespace):
 
 @pytest.mark.long
 def test_the_worker_has_the_torch_of_its_base_image(torch_worker_image, cluster, namespace):
-    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision"})
+    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision", "pip"})  # conda comes with pip
     script = "import numpy, torch; from fedcore.tasks.mnist import task; print(torch.tensor(numpy.ones(3)).numpy().sum())"
     seen = run(cluster, namespace, Pod("torch", torch_worker_image, ["python", "-c", script]))
     assert seen.exit_code == 0, seen.log
