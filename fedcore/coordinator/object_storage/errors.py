@@ -17,7 +17,7 @@ class BucketUnavailableError(BucketError):
 
 
 class PrefixInUseError(BucketError):
-    """The location contains the run of another job or of other code, or unknown objects. Only another prefix helps."""
+    """The location contains a run that the job cannot continue, or unknown objects. A restart does not help."""
 
 
 class SupersededError(BucketError):

@@ -34,8 +34,9 @@ from fedcore.coordinator.object_storage.manifest import (
     size_of,
     stored_files,
 )
+from fedcore.protocol.reasons import EARLY_STOPS
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, ROUNDS, SUMMARY, UPDATES, VERSIONS
-from fedcore.reporting.run_directory import RunMismatchError, check_same_job, publish_newest_version, read_run_id
+from fedcore.reporting.run_directory import RunMismatchError, check_same_job, check_same_run, publish_newest_version, read_end, read_run_id
 from fedcore.spec.loading import InvalidJobError, load_job
 
 if TYPE_CHECKING:
@@ -126,7 +127,8 @@ class WorkingCopy:
         another job, nothing is changed and its coordinator keeps running. Nor does a pod that starts late, on a node that was cut
         off, take over from a later ``attempt``; see `Manifest`.
 
-        A job on a cluster may continue its own run with other ``code``, but not the run of an earlier job.
+        A job on a cluster may continue its own run with other ``code``, but not the run of an earlier job. Nor may it take over
+        an earlier job's run that has succeeded, unless it adds rounds: it would report a model that it has not trained.
         """
         self.bucket.check_conditional_writes(PROBES)
         checked = None
@@ -137,7 +139,7 @@ class WorkingCopy:
                 break
             if attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0] and attempt < found.attempt:
                 raise SupersededError(f"a later coordinator has taken over {self.bucket.url}; this one stops without writing to it")
-            if checked != (checked := (found.run_id, found.files.get(JOB))):
+            if checked != (checked := (found.run_id, found.files.get(JOB), SUMMARY in found.files)):
                 self._check_location(job, found)
                 is_same_job = attempt is not None and found.attempt is not None and attempt[0] == found.attempt[0]
                 if code and found.code and code != found.code and not is_same_job:
@@ -145,6 +147,8 @@ class WorkingCopy:
                         "this job cannot continue it, so replace it with one that has another prefix in spec.coordinator.checkpoint.url"
                     )
                     raise PrefixInUseError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
+                if attempt is not None and attempt[0] != found.uid:
+                    self._check_rounds_left(job, found)
                 continue  # that took time, in which the predecessor may have committed
             writer = {"epoch": found.epoch + 1, "writer": self._writer, "attempt": attempt}
             taken = found.model_copy(update={**writer, "serial": found.serial + 1})
@@ -176,6 +180,21 @@ class WorkingCopy:
                 raise PrefixInUseError(describe_mismatch(error, Path(folder), url)) from None
         if found.run_id and stored_files(run_dir, [VERSIONS]) and not _is_copy(run_dir, found):
             raise BucketError(f"{run_dir} has checkpoints that are not from {url}, and would lose them; choose another directory")
+
+    def _check_rounds_left(self, job: FederatedJob, found: Manifest) -> None:
+        """Raise `PrefixInUseError` if the run of another job has succeeded, and this one might not train any further."""
+        url = self.bucket.url
+        states = sorted(name for name in found.files if Path(name).match(f"{VERSIONS}/*.json"))
+        with TemporaryDirectory(dir=self._run_dir) as folder:
+            for name in found.files.keys() & {JOB, EVENTS, SUMMARY, *states[-1:]}:
+                download_file(self.bucket, found.files[name], Path(folder, name))
+            end = read_end(Path(folder))
+            if end is not None and end.reason in EARLY_STOPS:  # with another rule, it may stop again at once
+                raise PrefixInUseError(f"{url} contains a run of another job that has stopped early ({end.reason}); choose another prefix")
+            try:
+                check_same_run(job, Path(folder))
+            except RunMismatchError as error:
+                raise PrefixInUseError(describe_mismatch(error, Path(folder), url)) from None
 
     def begin_upload(self) -> FileUpload:
         """Return an upload for a file that is about to be written; see `commit`."""

@@ -5,7 +5,7 @@ import json
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 import obstore
 import pytest
@@ -15,8 +15,10 @@ from safetensors.numpy import load, save
 from fedcore.cli import runs
 from fedcore.coordinator import main
 from fedcore.coordinator.config import CoordinatorOptions
+from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.manifest import MANIFEST, PARTS, Manifest
+from fedcore.coordinator.object_storage.working_copy import WorkingCopy
 from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.storage import bucket_storage, bucket_wait
 from fedcore.protocol.progress import Progress
@@ -226,12 +228,44 @@ def test_an_idle_coordinator_commits_its_events_and_notices_its_successor(tmp_pa
 def test_a_job_that_is_created_again_continues_the_run_and_can_be_continued(tmp_path):
     assert complete(Pod(tmp_path / "first", rounds=1)) == [0, 1]
     assert complete(Pod(tmp_path / "continued", rounds=2, continuations=1)) == [2]
-    same = Pod(tmp_path / "same", rounds=2, uid="second")
-    assert main.run(same.options) == 0
-    assert "has completed its 2 rounds" in same.termination["message"]
     assert complete(Pod(tmp_path / "longer", rounds=3, uid="third")) == [3]
     assert complete(Pod(tmp_path / "again", rounds=4, uid="third", continuations=1)) == [4]
     assert published_value() == 4
+
+
+def test_a_job_that_is_created_again_takes_over_an_unfinished_run(tmp_path):
+    with Pod(tmp_path / "first").running() as worker:
+        assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
+    assert complete(Pod(tmp_path / "second", uid="second")) == [2]
+    assert main.run(Pod(tmp_path / "restarted", uid="second").options) == 0
+    assert main.run(Pod(tmp_path / "replaced").options) == 2
+
+
+@pytest.mark.parametrize("first", [pytest.param("first", id="another job"), pytest.param("", id="a local run")])
+def test_a_new_job_that_would_not_train_is_refused_until_it_has_more_rounds(tmp_path, first):
+    complete(Pod(tmp_path / "first", rounds=1, uid=first))
+    before = manifest()
+    for continuations in (0, 1):
+        idle = Pod(tmp_path / f"idle-{continuations}", rounds=1, uid="second", continuations=continuations)
+        assert (main.run(idle.options), idle.termination["reason"]) == (2, "PrefixInUse")
+        assert f"{URL} contains a run that has completed its 1 round" in idle.termination["message"]
+        assert not (idle.options.run_dir / MODEL).exists()
+    assert manifest() == before
+    assert complete(Pod(tmp_path / "longer", rounds=2, uid="second", continuations=2)) == [2]
+
+
+def test_a_new_job_does_not_take_over_a_run_that_stopped_early(tmp_path):
+    first = Pod(tmp_path / "first", rounds=1)
+    complete(first)
+    events = first.options.run_dir / EVENTS
+    events.write_text(events.read_text().replace('"Completed"', '"TargetReached"'))
+    with closing(WorkingCopy(Bucket(URL, 0), tmp_path)) as copy:
+        copy.take_over(read_job_input(first.options.job).job)
+        events.replace(tmp_path / EVENTS)
+        copy.commit()
+    new = Pod(tmp_path / "new", rounds=2, uid="second")
+    assert (main.run(new.options), new.termination["reason"]) == (2, "PrefixInUse")
+    assert "a run of another job that has stopped early" in new.termination["message"]
 
 
 @pytest.mark.parametrize("rounds", [1, 2])
@@ -248,8 +282,9 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
 
 @pytest.mark.parametrize("uid", ["first", "created again"])
 def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_path, uid):
-    complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
-    assert main.run(Pod(tmp_path / "same", rounds=1, uid=uid, code="image=a").options) == 0
+    with Pod(tmp_path / "first", rounds=1, code="image=a").running() as worker:
+        assert [answer(worker), worker.task()["round"]] == [0, 1]
+    assert complete(Pod(tmp_path / "same", rounds=1, uid=uid, code="image=a")) == [1]
     assert complete(Pod(tmp_path / "changed", rounds=2, uid=uid, code="image=b", continuations=1)) == [2]
     last = Pod(tmp_path / "unchanged", rounds=3, uid=uid, code="image=b", continuations=2)
     assert complete(last) == [3]
@@ -258,9 +293,8 @@ def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_pa
     assert main.run(Pod(tmp_path / "old code", rounds=3, uid="third", code="image=a").options) == 2
 
 
-@pytest.mark.parametrize("first", [pytest.param({"uid": ""}, id="a local run"), pytest.param({"code": "image=a"}, id="the same job")])
-def test_code_that_would_not_train_does_not_succeed_with_the_old_model(tmp_path, first):
-    complete(Pod(tmp_path / "first", rounds=1, **first))
+def test_code_that_would_not_train_does_not_succeed_with_the_old_model(tmp_path):
+    complete(Pod(tmp_path / "first", rounds=1, code="image=a"))
     idle = Pod(tmp_path / "idle", rounds=1, code="image=b", continuations=1)
     assert main.run(idle.options) == 2
     assert f"code would not run, because {URL} contains a run that has completed its 1 round" in idle.termination["message"]
