@@ -89,7 +89,7 @@ def why(run: str) -> int:
 def _why_in_bucket(url: str) -> int:
     """Explain a run in a bucket. Only the time of the last commit shows whether its coordinator is running."""
     with TemporaryDirectory() as name:
-        written_at = download(url, Path(name), models=False) or datetime.now(UTC)
+        written_at = download(url, Path(name), models=False).written_at or datetime.now(UTC)
         summary, text = read_summary(Path(name)), Sentences()
         done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
         if summary["phase"] == Phase.INTERRUPTED:

@@ -13,13 +13,13 @@ from fedcore.reporting.run_directory import read_run_id
 from fedcore.reporting.write_report import NoRunError
 
 if TYPE_CHECKING:
-    from datetime import datetime
+    from fedcore.coordinator.object_storage.manifest import Manifest
 
 S3 = "s3://"
 
 
-def download(url: str, folder: Path, *, models: bool) -> datetime | None:
-    """Copy a run into an empty folder, and return the time of its last commit; see `download_run`.
+def download(url: str, folder: Path, *, models: bool) -> Manifest:
+    """Copy a run into an empty folder, and return its manifest; see `download_run`.
 
     Raises
     ------
@@ -29,7 +29,7 @@ def download(url: str, folder: Path, *, models: bool) -> datetime | None:
     try:
         from fedcore.coordinator.object_storage.download import download_run  # needs an extra
 
-        return download_run(url, folder, models=models).written_at
+        return download_run(url, folder, models=models)
     except BucketError as error:
         raise NoRunError(str(error)) from None
 

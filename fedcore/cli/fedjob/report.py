@@ -107,7 +107,7 @@ def report(http: Http, kubectl: Kubectl, name: str, options: ReportOptions) -> i
     Raises
     ------
     CommandError
-        The job was not found, there is nothing to copy yet, access is denied, or the files cannot be written.
+        The job was not found, there is nothing of its own to copy, access is denied, or the files cannot be written.
     """
     source = JobSource(http, kubectl.namespace, name)
     snapshot = _find_run(source, options.claim)
@@ -149,9 +149,15 @@ def _find_run(source: JobSource, claim: str | None) -> Snapshot:
 
 def _download(snapshot: Snapshot, folder: Path, options: ReportOptions) -> None:
     try:
-        download(snapshot.url, folder, models=options.model)
+        manifest = download(snapshot.url, folder, models=options.model)
     except NoRunError as error:
         raise CommandError(f"job {snapshot.name} is read from its bucket, with the AWS credentials of this shell: {error}", USAGE) from None
+    if manifest.uid != snapshot.uid:
+        end, url = snapshot.end, snapshot.url
+        failure = f"job {snapshot.name} has failed ({end.reason}): {end.message}\n" if end is not None and end.type == "Failed" else ""
+        raise CommandError(
+            f"{failure}the run in {url} belongs to another job, so it was not copied; `fedcore report {url}` reads it", USAGE
+        )
 
 
 def _fetch(kubectl: Kubectl, snapshot: Snapshot, found: tuple[str, str], folder: Path, options: ReportOptions) -> None:

@@ -205,12 +205,33 @@ def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(tmp_path, kubectl,
     write_run(tmp_path / "volume", first_round)
     write_checkpoint(tmp_path / "volume/versions", 1, b"weights")
     with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
-        copy.commit()
+        copy.commit(uid=UID)
     monkeypatch.setattr("fedcore.cli.fedjob.report.can_draw", lambda: False)
     report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here", model=True))
     assert (tmp_path / "here/model.safetensors").read_bytes() == b"weights"
     assert (tmp_path / "here/events.jsonl").read_bytes() == (tmp_path / "volume/events.jsonl").read_bytes()
     assert asked(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("conditions", "said"),
+    [
+        pytest.param([FAILED], "job mnist has failed .CoordinatorFailed.: the coordinator failed 4 times", id="it was refused"),
+        pytest.param([COMPLETE], "`fedcore report s3://bucket/mnist`", id="another job has continued its run"),
+        pytest.param([], "belongs to another job", id="it has not started"),
+    ],
+)
+def test_the_run_of_another_job_is_not_copied(tmp_path, kubectl, first_round, monkeypatch, conditions, said):
+    store, url = MemoryStore(), "s3://bucket/mnist"
+    monkeypatch.setattr("fedcore.coordinator.object_storage.bucket.open_store", lambda *_: store)
+    write_run(tmp_path / "volume", first_round)
+    write_checkpoint(tmp_path / "volume/versions", 1, b"weights")
+    with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
+        copy.commit(uid="another")
+    cluster = Cluster(job(*conditions, spec={"coordinator": {"checkpoint": {"url": url}}}))
+    with pytest.raises(CommandError, match=said):
+        report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "runs/here", model=True))
+    assert list((tmp_path / "runs").iterdir()) == []
 
 
 def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing():
