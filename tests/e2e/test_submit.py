@@ -101,6 +101,10 @@ def test_three_commands_bring_the_model_to_the_laptop(fedjob, cluster, namespace
 
     assert re.search("--continue.*--replace", fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1])
     before, uid = shipped(job), job.get("fj", "mine")["metadata"]["uid"]
+    assert (
+        "has no profile typo" in fedjob.ended(fedjob.start("submit", str(tmp_path / "mine"), "--replace", "--set=spec.profile=typo"), 2)[1]
+    )
+    assert [one["metadata"]["uid"] for one in job.get("fj")["items"]] == [uid]
     fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach", "--set=spec.suspend=true")
     assert job.get("fj", "mine")["metadata"]["uid"] != uid
     assert shipped(job) == before != []

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import posixpath
+import secrets
 import sys
 import time
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ _COLLECT_SECONDS = 10.0
 """Time for Kubernetes to delete the ConfigMaps of an earlier job."""
 _DELETE_SECONDS = 300.0
 _POLL_SECONDS = 0.5
+_TRIAL_PREFIX_CHARS = 32
+"""How much of a job's name is kept in that of its trial, which must not be longer than any job's may be."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,6 +205,7 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         _create(kubectl, manifest, "--dry-run=server")
     if earlier is not None:
         check_replaceable(take_snapshot(earlier), job["spec"])
+        _check_accepted(http, kubectl, job, earlier)
         _say(f"deleting the earlier job {name}")
         _delete(kubectl, name)
     created = _create(kubectl, job)
@@ -212,10 +216,35 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
     except (CommandError, KeyboardInterrupt, SystemExit):  # its pods would wait for the ConfigMaps
         _delete(kubectl, name)
         raise
-    if (refusal := _refusal(source)) is not None:
+    snapshot = _await_decision(source)
+    if (accepted := snapshot.condition("Accepted")) is None:
+        _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {name} -n {kubectl.namespace}` has more")
+    elif accepted.status != "True" and snapshot.status.start_time is None:
         _delete(kubectl, name)
-        raise CommandError(f"the operator does not accept job {name}, so it was deleted again: {refusal}", USAGE)
+        raise CommandError(f"the operator does not accept job {name}, so it was deleted again: {accepted.message}", USAGE)
     _say(f"created job {name} in namespace {kubectl.namespace}")
+
+
+def _check_accepted(http: Http, kubectl: Kubectl, job: dict[str, Any], earlier: dict[str, Any]) -> None:
+    """Raise `CommandError` unless the operator accepts a suspended copy of a job, which gets neither pods nor volumes.
+
+    The earlier job owns the copy, so that it does not stay forever if this process is killed.
+    """
+    name = job["metadata"]["name"]
+    trial = f"{name[:_TRIAL_PREFIX_CHARS]}-trial-{secrets.token_hex(3)}"
+    _create(kubectl, _owned({**job, "metadata": {**job["metadata"], "name": trial}, "spec": {**job["spec"], "suspend": True}}, earlier))
+    try:
+        accepted = _await_decision(JobSource(http, kubectl.namespace, trial)).condition("Accepted")
+    finally:
+        _delete(kubectl, trial)
+    kept = f"job {name} was not replaced"
+    if accepted is None:
+        raise CommandError(f"{kept}, because the operator has not answered; check whether it runs, and try again", UNREACHABLE)
+    if accepted.status != "True":
+        advice = "\nIf the earlier job uses that quota, suspend or delete it first" if "exceeded quota" in accepted.message else ""
+        raise CommandError(
+            f"{kept}, because the operator does not accept the new one: {accepted.message.replace(trial, name)}{advice}", USAGE
+        )
 
 
 def check_replaceable(earlier: Snapshot, spec: dict[str, Any]) -> None:
@@ -310,24 +339,21 @@ def _create_owned(kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: 
             time.sleep(_POLL_SECONDS)
 
 
-def _owned(config_map: dict[str, Any], job: dict[str, Any]) -> dict[str, Any]:
+def _owned(manifest: dict[str, Any], job: dict[str, Any]) -> dict[str, Any]:
     owner = {"apiVersion": job["apiVersion"], "kind": job["kind"], "name": job["metadata"]["name"], "uid": job["metadata"]["uid"]}
-    return {**config_map, "metadata": {**config_map["metadata"], "ownerReferences": [owner]}}
+    return {**manifest, "metadata": {**manifest["metadata"], "ownerReferences": [owner]}}
 
 
 def _delete(kubectl: Kubectl, name: str) -> None:
     kubectl.run("delete", f"federatedjobs.fedcore.dev/{name}", "--cascade=foreground", "--ignore-not-found", seconds=_DELETE_SECONDS)
 
 
-def _refusal(source: JobSource) -> str | None:
-    """Wait for the operator's decision, and return why it refuses the job. Return None if it accepts it or does not answer."""
+def _await_decision(source: JobSource) -> Snapshot:
+    """Return a job as soon as it has the condition ``Accepted``, or without it if the operator does not answer."""
     deadline = time.monotonic() + _ACCEPT_SECONDS
-    while (accepted := (snapshot := source.read()).condition("Accepted")) is None:
-        if time.monotonic() > deadline:
-            _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {source.name} -n {source.namespace}` has more")
-            return None
+    while (snapshot := source.read()).condition("Accepted") is None and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-    return None if accepted.status == "True" or snapshot.status.start_time is not None else accepted.message
+    return snapshot
 
 
 def _say(text: str) -> None:

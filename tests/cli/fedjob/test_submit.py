@@ -11,13 +11,14 @@ import yaml
 from typer.testing import CliRunner
 
 from fedcore.cli.fedjob import main
-from fedcore.cli.fedjob.errors import CommandError
+from fedcore.cli.fedjob.errors import ApiError, CommandError
 from fedcore.cli.fedjob.explain import explain
 from fedcore.cli.fedjob.origin import ORIGIN_ANNOTATION
-from fedcore.cli.fedjob.submit import SubmitOptions, check_replaceable, continued_spec, prepare
+from fedcore.cli.fedjob.submit import SubmitOptions, check_replaceable, continued_spec, prepare, submit
 from fedcore.cli.init import init, templates
 from fedcore.shipping.archive import unpack
 from fedcore.spec.loading import parse_job, resolved
+from support.cluster_model import Cluster, Operator
 from support.fedjob_objects import NOW, VALID, last_exit, snapshot
 from support.fedjob_objects import job as stored
 
@@ -176,6 +177,53 @@ def test_replace_is_refused_if_the_new_job_would_find_the_old_run():
     check_replaceable(trained, {"coordinator": {"checkpoint": {"url": "s3://bucket/other"}}})
     check_replaceable(snapshot(stored(COMPLETE, progress=PROGRESS)), {})
     check_replaceable(snapshot(stored(FAILED, spec=BUCKET)), BUCKET)
+
+
+class Namespace:
+    """Takes the place of `Http` and `Kubectl`. It has a job that has failed, and the operator's model decides about new ones."""
+
+    namespace = "ns"
+
+    def __init__(self, *, has_operator=True):
+        self.jobs = {"mnist": {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", **stored(VALID, FAILED)}}
+        self.started, self._has_operator = [], has_operator
+
+    def get(self, path, **_):
+        if "/federatedjobs/" not in path:
+            return {}
+        if (job := self.jobs.get(path.rpartition("/")[2])) is None:
+            raise ApiError("not found", code=404, kind="federatedjobs")
+        return job
+
+    def run(self, verb, *arguments, stdin="", **_):
+        if verb == "delete":
+            del self.jobs[arguments[0].partition("/")[2]]
+            return ""
+        manifest = json.loads(stdin)
+        if manifest["kind"] != "FederatedJob" or "--dry-run=server" in arguments:
+            return stdin
+        name, cluster = parse_job(manifest, "manifest").name, Cluster(manifest["spec"])
+        if self._has_operator:
+            Operator(cluster).settle()
+        self.jobs[name] = cluster.job
+        self.started += [name] if cluster.pods else []
+        return json.dumps(cluster.job)
+
+
+def test_replace_starts_only_the_new_job(project):
+    namespace = Namespace()
+    submit(namespace, namespace, prepare(project, SubmitOptions("mnist")), replace=True)
+    assert (list(namespace.jobs), namespace.started) == (["mnist"], ["mnist"])
+
+
+@pytest.mark.parametrize(("has_operator", "said"), [(True, "has no profile typo"), (False, "the operator has not answered")])
+def test_replace_keeps_the_earlier_job_unless_the_new_one_is_accepted(project, monkeypatch, has_operator, said):
+    monkeypatch.setattr("fedcore.cli.fedjob.submit._ACCEPT_SECONDS", -1)
+    namespace = Namespace(has_operator=has_operator)
+    before, submission = dict(namespace.jobs), prepare(project, SubmitOptions("mnist", assignments=(("spec.profile", "typo"),)))
+    with pytest.raises(CommandError, match=said):
+        submit(namespace, namespace, submission, replace=True)
+    assert namespace.jobs == before
 
 
 def test_files_can_be_ignored_but_not_the_task(project):
