@@ -1112,6 +1112,10 @@ spec:
                     description: '``spec.rounds`` at that time.'
                     type: integer
                     minimum: 0
+                  completedRounds:
+                    description: Rounds that were known to be completed at that time.
+                    type: integer
+                    minimum: 0
                   firstAttempt:
                     description: First attempt of the coordinator since then.
                     type: integer

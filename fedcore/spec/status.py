@@ -295,6 +295,8 @@ class Continuation(StatusModel):
     """Number of times that the job has been continued."""
     rounds: Count
     """``spec.rounds`` at that time."""
+    completed_rounds: Count = 0
+    """Rounds that were known to be completed at that time."""
     first_attempt: Annotated[int, Field(ge=1)]
     """First attempt of the coordinator since then."""
 

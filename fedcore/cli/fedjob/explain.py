@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 _NAMED = 4
 _MESSAGE_CHARS = 300
+_FORBIDDEN = "JobForbidden"
 _PROBES = "Unhealthy"
 _REPEATED = "Error: "
 """Start of the kubelet's second event about an image that cannot be pulled. The first one has the reason."""
@@ -218,7 +219,7 @@ def _again(snapshot: Snapshot) -> str:
 
 
 def _is_prefix_in_use(snapshot: Snapshot) -> bool:
-    """Return whether the coordinator has refused the job's location in the bucket. The job cannot change it, so it can never continue."""
+    """Return whether the coordinator has refused the job's location in the bucket. The job cannot change it, so resuming fails again."""
     last = snapshot.status.coordinator.last_exit
     return last is not None and last.reason == PREFIX_IN_USE
 
@@ -301,7 +302,8 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     ended = status.completion_time or end.last_transition_time
     ago = f"{span((now - ended).total_seconds())} ago"
     if end.type == "Complete":
-        took = "" if status.start_time is None else f" in {span((ended - status.start_time).total_seconds())}"
+        began = status.start_time if status.continuation is None else None  # a continuation resets it
+        took = "" if began is None else f" in {span((ended - began).total_seconds())}"
         yield (f"Job {snapshot.name} completed {ago}: {end.message}{took}",)
         kept = f"in {snapshot.url}" if snapshot.url else snapshot.claim and f"on the claim {snapshot.claim}"
         if kept:
@@ -355,12 +357,19 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         trainers = snapshot.replicas - snapshot.evaluators
         present = f"{status.quorum.present} of the {trainers} workers that train are ready, {snapshot.required} are required"
     yield (f"Job {snapshot.name} {phase}: {present}",)
-    if accepted is not None and accepted.status != "True":
+    if accepted is not None and accepted.reason == _FORBIDDEN:
+        sentence = f"The operator's settings forbid it ({accepted.reason}), so its pods keep running, but it gets no new ones"
+        todo = "ask whoever installed the operator to undo a change of the chart's values; if you have changed the job, undo that"
+        yield f"{sentence}: {accepted.message}", todo
+    elif accepted is not None and accepted.status != "True":
         sentence = f"Its latest change is not accepted ({accepted.reason}), so it continues with the previous settings: {accepted.message}"
         yield sentence, "undo or correct the change, and apply the job again"
     if coordinator is not None and coordinator.status != "True":
         explanation = CONDITIONS.get(coordinator.reason, _UNKNOWN)
-        yield reasoned("", explanation, coordinator.reason, coordinator.message), explanation.do
+        if coordinator.reason == _FORBIDDEN:
+            yield (coordinator.message,)
+        else:
+            yield reasoned("", explanation, coordinator.reason, coordinator.message), explanation.do
     if progress is not None and progress.round:
         metric = f", {progress.metric_display}" if progress.metric_display else ""
         metric += "" if progress.best is None else f" (best: {progress.best.value} in round {progress.best.round})"
@@ -371,6 +380,7 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         if progress.late:
             yield (f"{count(progress.late, 'update')} arrived late",)
     is_explained = quorum is not None and quorum.reason == "BelowQuorum" and (snapshot.pods or REFUSED in quorum.message)
+    is_explained = is_explained or (coordinator is not None and coordinator.reason == _FORBIDDEN)
     if quorum is not None and quorum.status != "True" and not is_explained:
         explanation = CONDITIONS.get(quorum.reason, _UNKNOWN)
         yield reasoned("", explanation, quorum.reason, quorum.message), explanation.do

@@ -108,7 +108,8 @@ class Snapshot:
         result, progress = self.status.result, self.status.progress
         if result is not None:
             return result.rounds
-        return progress.recent_rounds[-1].round if progress is not None and progress.recent_rounds else 0
+        polled = progress.recent_rounds[-1].round if progress is not None and progress.recent_rounds else 0
+        return max(polled, 0 if self.status.continuation is None else self.status.continuation.completed_rounds)
 
     @cached_property
     def entries(self) -> dict[int, WorkerIndex]:

@@ -79,6 +79,12 @@ def is_finished(status: Status) -> bool:
     return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
 
 
+def is_forbidden(status: Status) -> bool:
+    """Return whether the operator's settings forbid the job, so that it gets no new pods."""
+    accepted = condition(status, ConditionType.ACCEPTED)
+    return accepted is not None and accepted.reason == Reason.JOB_FORBIDDEN
+
+
 def is_queued(status: Status) -> bool:
     """Return whether the job waits for its gang scheduler to find room for a quorum."""
     return is_true(status, ConditionType.QUEUED)

@@ -47,6 +47,8 @@ class Job(StoredJob):
     spec: Spec
     problem: str = ""
     """Why entries that were added to ``workers.data`` of a running job are ignored; empty if none are."""
+    in_profile_bucket: bool = False
+    """Whether ``coordinator.checkpoint.url`` comes from a profile, and not from the user."""
     coordinator_key: str = ""
     """Public key by which sites identify the coordinator. Empty in a job without sites."""
     sites_until: datetime | None = None

@@ -128,7 +128,7 @@ def with_bucket(job: Job, profiles: Mapping[str, Profile]) -> Job:
     else:
         url = profile.bucket_prefix(job.namespace) + run_name(job) if profile is not None and profile.bucket else None
     coordinator = job.spec.coordinator.model_copy(update={"checkpoint": checkpoint.model_copy(update={"url": url})})
-    return replace(job, spec=job.spec.model_copy(update={"coordinator": coordinator}))
+    return replace(job, spec=job.spec.model_copy(update={"coordinator": coordinator}), in_profile_bucket=url is not None)
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:

@@ -42,6 +42,8 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
     if profile is None:
         usable = ", ".join(sorted(name for name, other in settings.profiles.items() if other.allows(job.namespace)))
         return [f"spec.profile: the namespace {job.namespace} has no profile {profile_name(job)}; it may use {usable}"]
+    if problem := _lost_bucket(job, profile):
+        return [problem]
     policy, is_open = _Policy(settings), settings.templates == "any"
     return [
         *_bucket_problems(job, profile),
@@ -56,6 +58,15 @@ def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
         return
     rule = "jobs.projects.allow=never" if settings.projects == "never" else f"jobs.templates={settings.templates}"
     yield f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the administrator to set jobs.projects.allow=always"
+
+
+def _lost_bucket(job: Job, profile: Profile) -> str:
+    """Return what is wrong if a run is in the bucket of a profile, and the job's profile no longer has that bucket; empty otherwise."""
+    name, url, prefix = profile_name(job), job.spec.coordinator.checkpoint.url, profile.bucket_prefix(job.namespace)
+    if url is None or not job.in_profile_bucket or (prefix and url.startswith(prefix)):
+        return ""
+    found = f"keeps runs below {prefix}" if prefix else "has no bucket"
+    return f"spec.profile: the run is kept in {url}, but the profile {name} {found}; the job needs a profile with the bucket of its run"
 
 
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:

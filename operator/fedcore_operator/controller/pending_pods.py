@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore.spec.status import REFUSED
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import ConditionType, Reason, is_queued, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, is_forbidden, is_queued, set_condition
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
@@ -68,6 +68,8 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
     if is_queued(status):
         return Reason.QUEUED, f"{name} is created when the job is admitted"
     if pod is None:
+        if is_forbidden(status):
+            return Reason.JOB_FORBIDDEN, f"{name} is not created while the operator's settings forbid the job"
         failure = next((failure for failure in observed.create_failures if failure.holds_up(None, entry.attempt)), None)
         if failure is not None:
             return Reason.POD_CREATE_FAILED, f"{name}: {failure.message}"

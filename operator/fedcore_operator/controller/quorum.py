@@ -8,7 +8,7 @@ from fedcore.engine.restart_policy import Cause
 from fedcore.protocol.reasons import Phase
 from fedcore.spec.quorum import required
 from fedcore.spec.status import QuorumStatus
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, set_condition
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_forbidden, set_condition
 from fedcore_operator.api.names import Role
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended
 from fedcore_operator.controller.pending_pods import pending_workers
@@ -91,7 +91,8 @@ def _set_quorum_met(status: Status, job: Job, observed: Observation, present: in
     has_failed = poll is not None and poll.progress.phase == Phase.FAILED
     if old is not None and (has_failed or (was_met and run_has_ended(status, observed, now))):
         return status  # keep the state at the end of the run while the workers leave
-    if poll is None and _was_polled_recently(status, now):
+    stays_down = is_forbidden(status) and observed.pods.get(None, status.coordinator.attempt) is None
+    if poll is None and not stays_down and _was_polled_recently(status, now):
         return status  # the operator has just restarted; the condition is still current
     details = [f"{present} of {job.spec.workers.trainers} workers are ready, {needed} are required"]
     state: State

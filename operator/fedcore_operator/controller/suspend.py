@@ -59,10 +59,13 @@ def reopen(status: Status, job: Job, observed: Observation, images: Images, now:
     attempt, progress, rounds = status.coordinator.attempt, status.progress, job.spec.rounds
     if progress is not None:
         progress = progress.model_copy(update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""})
-    count = 1 if status.continuation is None else status.continuation.count + 1
+    last = status.continuation
+    count, completed = (1, 0) if last is None else (last.count + 1, last.completed_rounds)
+    if status.result is not None:
+        completed = status.result.rounds
     return status.model_copy(
         update={
-            "continuation": Continuation(count=count, rounds=rounds, first_attempt=attempt),
+            "continuation": Continuation(count=count, rounds=rounds, completed_rounds=completed, first_attempt=attempt),
             "start_time": now,
             "completion_time": None,
             "result": None,

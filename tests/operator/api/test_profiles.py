@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from fedcore.cli.fedjob.explain import explain
+from fedcore.cli.fedjob.snapshot import take_snapshot
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.api.profiles import with_bucket
@@ -187,6 +189,9 @@ def test_a_job_that_loses_its_profile_keeps_its_pods_but_gets_no_new_ones(profil
     assert (set(cluster.pods), cluster.objects["NetworkPolicy", "mnist-coordinator"], told_url(cluster)) == (pods, policy, URL)
     replace_coordinator(cluster)
     assert cluster.pods_of("coordinator") == []
+    told = " ".join(explain(take_snapshot(cluster.job), cluster.now).split())
+    assert "mnist-coordinator-2 is not created" in told
+    assert [words for words in ("latest change", "checkpoint.url", "apply the job again", "is being created") if words in told] == []
     cluster.settings = SETTINGS
     settle(cluster)
     assert (condition(cluster.status, "Accepted").status, told_url(cluster)) == ("True", URL)
@@ -203,6 +208,19 @@ def test_a_job_continues_in_its_bucket_with_another_profile():
     cluster.edit(lambda spec: spec.update(rounds=9, profile="large"))
     settle(cluster)
     assert (cluster.status.images.worker, cluster.status.coordinator.attempt, told_url(cluster)) == ("cuda:2", 2, URL)
+
+
+@pytest.mark.parametrize("other", [{}, {"bucket": "s3://other"}], ids=["no bucket", "another bucket"])
+def test_a_job_does_not_continue_with_a_profile_that_lacks_its_bucket(other):
+    cluster = end(started(make_settings(other, gpu=GPU), profile="gpu"))
+    cluster.edit(lambda spec: (spec.update(rounds=9), spec.pop("profile")))
+    settle(cluster)
+    accepted = condition(cluster.status, "Accepted")
+    assert (cluster.status.phase, accepted.reason) == ("Succeeded", "JobForbidden")
+    assert accepted.message.startswith(f"spec.profile: the run is kept in {URL}, but the profile default")
+    cluster.edit(lambda spec: spec.update(profile="gpu"))
+    settle(cluster)
+    assert (cluster.status.coordinator.attempt, told_url(cluster)) == (2, URL)
 
 
 def test_the_dry_run_of_a_continuation_has_the_images_that_will_run():

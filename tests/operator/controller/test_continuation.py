@@ -5,6 +5,8 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.cli.fedjob.explain import explain
+from fedcore.cli.fedjob.snapshot import take_snapshot
 from fedcore_operator.api.conditions import Reason, condition
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
@@ -57,6 +59,14 @@ def test_more_rounds_continue_a_job_on_its_volume_again_and_again():
         assert {f"mnist-coordinator-{count + 1}", f"mnist-worker-1-{count + 1}"} <= set(cluster.pods)
         assert (end(cluster, rounds=rounds).status.phase, cluster.status.result.rounds) == ("Succeeded", rounds)
     assert [name for kind, name in cluster.objects if kind == "PersistentVolumeClaim"] == [status.checkpoint_claim]
+
+
+def test_why_counts_the_rounds_before_a_continuation_but_does_not_time_them():
+    cluster = end(started())
+    change(cluster, rounds=7, suspend=True)
+    assert "after 5 of 7 rounds" in " ".join(explain(take_snapshot(cluster.job), cluster.now).split())
+    change(cluster, suspend=False)
+    assert " ago: m. " in explain(take_snapshot(end(cluster, rounds=7).job), cluster.now)
 
 
 def test_a_failed_job_continues_with_new_budgets_and_deadlines():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore_operator.api.conditions import condition
+from fedcore_operator.api.conditions import condition, set_condition
 from fedcore_operator.controller.quorum import count_workers, set_quorum
 from support.operator_objects import NOW, ago, all_pods, make_exit, make_job, make_pod, make_poll, observe, running_status
 
@@ -11,6 +11,14 @@ def after(pods, status=None, **observed):
     job = make_job(status=running_status() if status is None else status)
     observation = observe(*pods, **observed)
     return set_quorum(count_workers(job.status, job, observation, NOW), job, observation, NOW)
+
+
+def test_a_quorum_is_not_claimed_for_a_coordinator_that_is_not_created_again():
+    status = after(all_pods(), running_status(progress={"observedTime": ago(1)}), poll=make_poll())
+    workers = [pod for pod in all_pods() if pod.index is not None]
+    assert condition(after(workers, status), "QuorumMet").status == "True"
+    forbidden = set_condition(status, "Accepted", "False", "JobForbidden", "", generation=1, now=NOW)
+    assert condition(after(workers, forbidden), "QuorumMet").status == "Unknown"
 
 
 def test_count_workers():
