@@ -268,16 +268,17 @@ class RunHistoryBuilder:
 
     def feed(self, event: Event) -> None:
         """Add the next event."""
+        is_continuing = self._state.is_continuing(event)
         self._state.feed(event)
         self._rows += (row.values for row in self._tables.feed(event) if row.table == "rounds")
-        if (found := describe_incident(event)) is not None:
+        if not is_continuing and (found := describe_incident(event)) is not None:
             self._incidents.append(Incident(event.time, self._round, *found))
         match event:
             case RunStarted():
                 self._measured_at[0] = 0.0
             case RunContinued():
                 self._sites, self._missing_baselines = [], []  # they are about a model that is no longer the final one
-            case WorkerRegistered(kind="restart"):
+            case WorkerRegistered(kind="restart") if not is_continuing:
                 self._restarts[event.worker] = self._restarts.get(event.worker, 0) + 1
             case RoundOpened():
                 self._open_round(event)

@@ -15,6 +15,7 @@ from fedcore.protocol.events import (
     ClientsUnbatched,
     ClockJumped,
     CodeChanged,
+    CoordinatorResumed,
     Event,
     FileDamaged,
     FinishFailed,
@@ -73,7 +74,7 @@ class RunState:
     size: RunStarted | SpecChanged | None = None
     """The last event with the numbers of rounds, workers and required updates."""
     code: str | None = None
-    """The code that the run has last used, as `RunStarted` describes it; None outside a cluster."""
+    """The code that the run has last used, as `RunStarted` describes it; None if it is unknown."""
     checkpointed: int | None = None
     """The newest version that should be on disk."""
     stopped_early: bool = False
@@ -92,6 +93,10 @@ class RunState:
     """Number of updates by their result."""
     attempts: dict[str, int] = field(default_factory=dict)
     """Highest attempt of each worker."""
+    worker_restarts: int = 0
+    """Restarts of workers. The first start after a continuation does not count."""
+    coordinator_restarts: int = 0
+    """Likewise for the coordinator."""
     trainers: dict[str, None] = field(default_factory=dict)
     """The workers that train, in the order of their registration."""
     contributors: set[str] = field(default_factory=set)
@@ -109,6 +114,9 @@ class RunState:
     unbatched: dict[str, None] = field(default_factory=dict)
     """The reasons why simulated clients trained in turn."""
     traffic: Traffic = field(default_factory=Traffic)
+    _stopped: set[str] = field(default_factory=set)
+    """Workers that have not been started again since the last continuation."""
+    _is_coordinator_stopped: bool = False
     _skipped_seconds: float = 0.0
     _active_seconds: float = 0.0
     _quorum_lost_at: float | None = None
@@ -150,9 +158,16 @@ class RunState:
         """Return the time from the start to a recent event, without jumps of the clock and the pauses before continuations."""
         return 0.0 if self.started is None else (event.time - self.started.time).total_seconds() - self._skipped_seconds
 
+    def is_continuing(self, event: Event) -> bool:
+        """Return whether the next event reports the first start of a process after a continuation, rather than a restart."""
+        if isinstance(event, WorkerRegistered):
+            return event.worker in self._stopped
+        return isinstance(event, CoordinatorResumed) and self._is_coordinator_stopped
+
     def feed(self, event: Event) -> None:
         """Update the state with the next event."""
         self._keep_time(event)
+        self._count_restarts(event)
         self.last = event
         match event:
             case RunStarted():
@@ -199,6 +214,16 @@ class RunState:
                 self.imprecise.update(event.tensors)
             case _:
                 pass
+
+    def _count_restarts(self, event: Event) -> None:
+        if (starts := event.resume - (0 if self.last is None else self.last.resume)) > 0:
+            self.coordinator_restarts += starts - self._is_coordinator_stopped
+            self._is_coordinator_stopped = False
+        if isinstance(event, RunContinued):
+            self._stopped, self._is_coordinator_stopped = set(self.attempts), self.last is not None
+        elif isinstance(event, WorkerRegistered):
+            self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1) - (event.worker in self._stopped), 0)
+            self._stopped.discard(event.worker)
 
     def _keep_time(self, event: Event) -> None:
         jump = event.seconds if isinstance(event, ClockJumped) else 0.0

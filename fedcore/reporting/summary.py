@@ -89,8 +89,8 @@ def summarize(
         **({"best_damaged": state.damaged[best]} if (best := evaluated and evaluated.best_version) in state.damaged else {}),
         **({"workers_lost_state": state.state_lost} if state.state_lost else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
-        "worker_restarts": sum(a - 1 for a in state.attempts.values()) if worker_restarts is None else worker_restarts,
-        "coordinator_restarts": (0 if until is None else until.resume) if coordinator_restarts is None else coordinator_restarts,
+        "worker_restarts": state.worker_restarts if worker_restarts is None else worker_restarts,
+        "coordinator_restarts": state.coordinator_restarts if coordinator_restarts is None else coordinator_restarts,
         "bytes": {"sent": state.traffic.sent, "received": state.traffic.received},
         "run_dir": str(run_dir.absolute()),
     }
