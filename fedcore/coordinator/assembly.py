@@ -38,6 +38,7 @@ def build_engine(
     now: float,
     *,
     saved: EngineState | None = None,
+    is_request_outdated: bool = False,
     active_seconds: float = 0.0,
     lost_seconds: float = 0.0,
     evaluations: Sequence[VersionEvaluated] = (),
@@ -58,6 +59,8 @@ def build_engine(
         Monotonic seconds.
     saved : EngineState, optional
         Checkpoint to resume from.
+    is_request_outdated : bool
+        Whether the strategy has to make the checkpoint's request again, because its code has changed.
     active_seconds : float
         Time that the job ran before the restart.
     lost_seconds : float
@@ -94,6 +97,7 @@ def build_engine(
         features.append(PrivateRounds(state, protocol))
     engine = kind(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
+        state.is_request_outdated = is_request_outdated
         engine.restore(saved, now, lost_seconds, evaluations)
     return engine
 

@@ -338,10 +338,7 @@ class Coordinator:
         options, job = self._options, self._input.job
         versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
         resumed = versions.newest()
-        given = job.spec.task.initial_weights
-        initial = None
-        if resumed is None and given:
-            initial = open_initial(options.job.parent / given, options.run_dir / SPOOL)
+        initial = self._open_initial() if resumed is None else None
         reopen_run(options.run_dir, self._continuations)
         event_log = EventLog(options.run_dir, options.events_fd)
         write_atomically(options.run_dir / JOB, dump_job(job))
@@ -351,21 +348,24 @@ class Coordinator:
         spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         self._trackers.on_run_start(RunInfo(job.name, run_id, event_log.resume, spec, options.run_dir.absolute()))
         loop_now = asyncio.get_running_loop().time()
-        saved = None if resumed is None else EngineState.model_validate(resumed.state)
         sums = None if job.spec.masking is None else self.storage.held_sums()
-        if resumed is not None and saved is not None and sums is not None:
-            saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
         try:
-            recovery = recover(past, versions.damage, resumed, sums)
+            recovery = recover(past, versions.damage, resumed, sums, self._input.code)
+            if recovery.starts_over:
+                resumed, initial = None, self._open_initial()
         except StartupError:
             event_log.close()
             raise
+        saved = None if resumed is None else EngineState.model_validate(resumed.state)
+        if resumed is not None and saved is not None and sums is not None:
+            saved = saved.model_copy(update={"sha256": hash_file(resumed.path)})
         curator = open_curator(job, options.run_dir / LEDGER, run_id, 0 if resumed is None else resumed.version)
         engine = build_engine(
             job.spec,
             run_id,
             loop_now,
             saved=saved,
+            is_request_outdated=recovery.is_request_outdated,
             active_seconds=past.active_seconds,
             lost_seconds=past.lost_seconds,
             evaluations=recovery.evaluations,
@@ -407,6 +407,10 @@ class Coordinator:
         parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
 
+    def _open_initial(self) -> Upload | None:
+        given = self._input.job.spec.task.initial_weights
+        return open_initial(self._options.job.parent / given, self._options.run_dir / SPOOL) if given else None
+
     def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
         """Replay the run's past events to the counters and the view, and subscribe both to new events."""
         if self._make_view is not None:
@@ -434,6 +438,7 @@ class Coordinator:
             ScrapeTracker(monitored=options.metrics_monitored),
             uid=self._input.uid,
             attempt=options.attempt,
+            code=self._input.code,
             commit_end=self.storage.commit_end,
             **parts,
         )

@@ -23,6 +23,7 @@ from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.object_storage.errors import BucketError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
+from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.engine import messages as msg
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
@@ -67,6 +68,8 @@ class Runtime:
         Decides whether to wait for a last Prometheus scrape at the end.
     uid, attempt
         UID of the job and attempt of this coordinator, which `progress` reports.
+    code : str, optional
+        Identifies the code of the workers and the strategy. It is stored with checkpoints and masked sums.
     held : HeldSums, optional
         Where to keep masked sums, if updates are masked.
     begin_mean : callable, optional
@@ -89,6 +92,7 @@ class Runtime:
         *,
         uid: str = "",
         attempt: int = 1,
+        code: str | None = None,
         held: HeldSums | None = None,
         begin_mean: Callable[..., Mean] | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
@@ -98,6 +102,7 @@ class Runtime:
         self.event_log = event_log
         self.uid = uid
         self.attempt = attempt
+        self._code = code
         self.generation = 0
         self.bytes_sent = 0
         self.bytes_received = 0
@@ -238,7 +243,7 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.merge(upload, worker, samples, index, late=late, transforms=self._make_transforms())
             case msg.HoldSum(state):
-                self._background(self._hold(state))
+                self._background(self._hold({**state, "code": self._code}))
             case msg.ResumeSum(updates):
                 self.aggregator.resume_sum(updates)
             case msg.ForgetUpdates():
@@ -249,6 +254,9 @@ class Runtime:
                     self.spool.give_back(upload.file)
             case msg.AdoptInitial(upload_id, checkpoint):
                 self._background(self._write(self._adopt(self.uploads.by_id(upload_id), self._with_run(checkpoint))))
+            case msg.RenewRequest(checkpoint):
+                assert isinstance(self.aggregator, StrategyAggregator)
+                self._background(self._write(self.aggregator.renew_request(self._with_run(checkpoint), self.event_log.sync)))
             case msg.WriteVersion(version, checkpoint, opening):
                 self._background(self._write(self.aggregator.close(version, self._with_run(checkpoint), self.event_log.sync, opening)))
             case msg.JobEnd():
@@ -321,7 +329,7 @@ class Runtime:
         self.handle(msg.VersionFailed(str(error)))
 
     def _with_run(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
-        return {**checkpoint, "run_id": self.engine.run_id, "resume": self.event_log.resume}
+        return {**checkpoint, "run_id": self.engine.run_id, "resume": self.event_log.resume, "code": self._code}
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import socket
 import subprocess
@@ -23,7 +24,7 @@ from fedcore.aggregation.tensors.model_file import memory_reader
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, check_file, read_exactly
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.coordinator.aggregator import Aggregator
+from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
@@ -146,6 +147,26 @@ class StrategyAggregator(Aggregator):
         self._process.close()
         super().shut()
 
+    async def renew_request(self, state: Mapping[str, Any], sync: Callable[[], None]) -> WrittenVersion:
+        """Replace the current version by the request that the strategy now makes from the same state, and start the round from it.
+
+        Raises
+        ------
+        OSError, StrategyFailedError
+            The version cannot be written, or the strategy has failed.
+        """
+        old, began, waited = self._stored, time.monotonic(), self._versions.waited_s
+        assert old is not None
+        state = {**state, ORDER: state[ORDER] | {"renews_request": True, "metrics": old.state[NOTES]["metrics"]}}
+
+        def write() -> WrittenVersion:
+            stored = self._step(old.version, state, [old.path, old.optimizer_path], [sync])
+            return WrittenVersion(stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, self._hash(stored.path))
+
+        written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
+        self.begin(written.stored)
+        return written
+
     def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any], version: int) -> StoredVersion:
         return self._step(version, state, [] if file is None else [_read(file)], [])
 
@@ -195,8 +216,8 @@ class StrategyAggregator(Aggregator):
             sync_directory(self._results)
 
         def write_body(write: Write, write_state: Write) -> Checked:
-            # The first model has no predecessor, and the result of Done is not rounded: workers download these in full.
-            if self._download is None or version == 0 or notes.done is not None:
+            # The first model and a renewed request have no base, and the result of Done is not rounded: workers download these in full.
+            if self._download is None or version == 0 or order.renews_request or notes.done is not None:
                 self._versions.step_path(version).unlink(missing_ok=True)  # an earlier attempt at this round may have left one
                 written = _write_model(checked, model[: checked.layout.header_bytes], model, write)
             else:

@@ -82,6 +82,8 @@ class Engine(Driver):
         dispatcher = self.dispatcher
         if self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
+        elif self.state.is_request_outdated:
+            pass  # `_begin_next` replaces it
         elif self.version is not None and not dispatcher.protocol.resume(now) and all(one.can_reopen() for one in dispatcher.features):
             self._open_round(now)
         return dispatcher.run(self._advance, now)
@@ -133,6 +135,10 @@ class Engine(Driver):
         if self.version is None:
             from_file = bool(self.spec.task.initial_weights)
             self.dispatcher.initialization.begin(now, layout_only=from_file, optional=from_file or not state.needs_initial_weights)
+        elif state.is_request_outdated:
+            state.is_request_outdated = False
+            state.enter(Stage.CLOSING)
+            state.emit(msg.RenewRequest(self._checkpoint(self.version)))
         elif self.members.live_count >= self.required:
             self._open_round(now)
         elif state.armed_at is None:  # the round cannot open yet, but its deadline starts to run
@@ -290,6 +296,7 @@ class Engine(Driver):
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})
         for event in evaluations:
-            if event.final and not self._is_trained:  # a finished run is being extended: ignore its final evaluation
+            # Ignore the final evaluation of a run that is being extended, and evaluations of a model that a new request may change.
+            if (event.final or state.is_request_outdated) and not self._is_trained:
                 continue
             note_evaluation(state, self.dispatcher.features, event)

@@ -122,7 +122,7 @@ class ReportSite:
 
 @dataclass(frozen=True, slots=True)
 class VersionWritten:
-    """A checkpoint is on disk, after `WriteVersion` or `AdoptInitial`."""
+    """A checkpoint is on disk, after `WriteVersion`, `AdoptInitial` or `RenewRequest`."""
 
     version: int
     base: str
@@ -290,6 +290,13 @@ class AdoptInitial:
 
 
 @dataclass(frozen=True, slots=True)
+class RenewRequest:
+    """Ask the strategy for its latest request again, and replace the current version. `VersionWritten` or `VersionFailed` follows."""
+
+    checkpoint: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
 class WriteVersion:
     """Aggregate the updates and save the new global model with the job's state. `VersionWritten` or `VersionFailed` follows.
 
@@ -318,6 +325,7 @@ class Shutdown:
 
 
 Effect: TypeAlias = (
-    "Answer | Merge | HoldSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | WriteVersion | Event | JobEnd | Shutdown"
+    "Answer | Merge | HoldSum | ResumeSum | ForgetUpdates | DiscardUpload | AdoptInitial | RenewRequest | WriteVersion | Event | JobEnd"
+    " | Shutdown"
 )
 """An `Event` is written to events.jsonl."""

@@ -4,7 +4,8 @@
 stage      meaning                                                next stage
 ========== ====================================================== ==========================================================
 STARTING   waits until enough workers are live                    BETWEEN
-BETWEEN    no task is open                                        INIT, OPEN when enough workers are live, or EVALUATING
+BETWEEN    no task is open                                        INIT, OPEN when enough workers are live, or EVALUATING;
+                                                                  CLOSING to replace an outdated request
 INIT       one worker creates the initial weights                 CLOSING
 OPEN       a round collects updates                               CLOSING or SUMMING when `Round.outcome` says so
 SUMMING    the `RoundProtocol` exchanges further messages         CLOSING, or OPEN to collect the updates again
@@ -105,6 +106,8 @@ class SharedState:
         """Whether the workers that train add noise to their validation metrics. Events label such metrics."""
         self.needs_initial_weights = True
         """Whether the job has to wait for a worker that can create the initial weights."""
+        self.is_request_outdated = False
+        """Whether the current version has a strategy's request from before a change of code. No round may start from it."""
         self.is_model = True
         """Whether the current version is a model that workers can evaluate. A strategy may publish other data, such as statistics."""
         self.server_metrics: Mapping[str, float] = {}

@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol, assert_never
 
+from fedcore._util.files.project import project_digest
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, RestartPolicy
 from fedcore.local.credentials import RunCredentials
 from fedcore.local.event_tail import EventTail
@@ -46,6 +47,7 @@ from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import JobFinished, SendSignal, StartProcess, StopRequested, Supervisor, TimePassed, WriteJobInput
+from fedcore.tasks.digest import hash_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -173,6 +175,7 @@ class _Runner:
         """If so, the job has ended only when its coordinator has exited with a result. Until then, it may still be uploading."""
         self.stop_requests = 0
         self._generation = 0
+        self._code = _identify_code(plan)
         self._gone: tuple[Sequence[int], End | None] = ((), None)
         self._exits: dict[str, WorkerExited | WorkerGaveUp] = {}
         """How the last process of each worker ended."""
@@ -305,6 +308,7 @@ class _Runner:
             "gone": ",".join(str(index) for index in gone),
             "gone_cause": None if cause is None else {"reason": str(cause.reason), "message": cause.message},
             "exits": [exited.to_json() for exited in self._exits.values()],
+            "code": self._code,
         }
         with self._reporting_write_errors():
             write_json(self._plan.directory.path / JOB_INPUT, value)
@@ -380,3 +384,14 @@ def _end_event(end: End, last: Event | None) -> RunFinished:
         message=end.message,
         exit_code=end.exit_code,
     )
+
+
+def _identify_code(plan: Plan) -> str | None:
+    """Return a short digest of the project's modules that the task and the strategy import; None if they cannot be read."""
+    spec = plan.job.spec
+    entrypoints = [spec.task.worker_entrypoint, *([] if spec.strategy is None else [spec.strategy.entrypoint])]
+    try:
+        files = {name: digest for entrypoint in entrypoints for name, digest in hash_code(entrypoint, plan.job_dir).items()}
+    except ValueError:  # the process that imports them reports it
+        return None
+    return f"modules={project_digest(files)[:12]}"

@@ -96,7 +96,8 @@ class RunStarted(Event):
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
     code: str | None = None
-    """On a cluster: the project's short digest and the workers' image or profile, such as ``project=3fa9c2d81b07 profile=default``."""
+    """On a cluster: the project's short digest and the workers' image or profile, such as ``project=3fa9c2d81b07 profile=default``.
+    With ``fedcore run``: a digest of the modules of the task and the strategy, such as ``modules=81b073fa9c2d``."""
 
 
 class CoordinatorResumed(Event):
@@ -123,13 +124,13 @@ class RunContinued(Event):
 
 
 class CodeChanged(Event):
-    """The run continues with another project or image."""
+    """The run continues with other code: another project or image, or edited modules."""
 
     event: Literal["code_changed"] = "code_changed"
     round: int
     """First round that the new code computes."""
     code: str | None = None
-    """The new code, as in ``run_started``; null outside a cluster."""
+    """The new code, as in ``run_started``; null if it is unknown."""
     previous: str | None = None
     """The code until then."""
 

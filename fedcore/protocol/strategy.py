@@ -33,6 +33,8 @@ class StepOrder:
     seed_secret: str = field(default="", repr=False)
     """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never stores it with a checkpoint."""
     round: int = 0
+    renews_request: bool = False
+    """Whether the round's update is already done, and only the next request is to be made again. ``metrics`` are then the strategy's."""
     samples: int = 0
     count: int = 0
     clients: tuple[int, ...] = ()

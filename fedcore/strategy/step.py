@@ -31,7 +31,7 @@ from fedcore.protocol.messages import MAX_METRICS
 from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
 from fedcore.strategy.errors import StrategyMistakeError
 from fedcore.strategy.library import Chain
-from fedcore.strategy.state import decode_state, encode_state
+from fedcore.strategy.state import Snapshot, decode_original_state, decode_state, encode_state
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
 from fedcore.tasks.seeds import SeedSecret, seeded
 
@@ -83,7 +83,8 @@ def take_step(
     """Call ``start`` in round 0 and ``update`` afterwards, and then ``request``.
 
     ``version`` has the initial weights, or the request of the round. ``replies`` has their aggregate, then each one if that is needed.
-    The new version may be written to ``spare``.
+    The new version may be written to ``spare``. With ``order.renews_request``, the files are the result of this round's step, and only
+    ``request`` is called.
 
     Raises
     ------
@@ -93,7 +94,8 @@ def take_step(
     secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites) if order.seed_secret else None
     answered = order.samples, order.count, order.clients, order.client_samples, sorted(order.metrics.items())
     files = [file.body for file in (version, state_file, *replies) if file is not None]
-    with seeded("strategy", order.seed, order.round, secret=secret, inputs=[answered, *files]):
+    kind = "renewed request" if order.renews_request else "strategy"  # it must not draw the numbers that ``update`` has drawn
+    with seeded(kind, order.seed, order.round, secret=secret, inputs=[answered, *files]):
         return _take_step(entrypoint, order, version, state_file, replies, data_dir, spare)
 
 
@@ -112,6 +114,9 @@ def _take_step(
     strategy.context.roles.update({name: str(role) for name, role in roles.items() if name in model})
     if state_file is None:
         method, state = strategy.start, strategy.start(model)
+    elif order.renews_request:
+        method, state = strategy.request, decode_original_state(state_file, model)  # type: ignore[assignment]
+        strategy.context.metrics.update(order.metrics)
     else:
         assert version is not None
         reduced = Replies(
@@ -124,6 +129,7 @@ def _take_step(
     if order.round >= order.rounds and not isinstance(state, Done):
         state = strategy.finish(state) or state
     is_done = isinstance(state, Done)
+    snapshot = None if is_done else Snapshot(state)
     request = Request(weights=state.weights, evaluate=state.evaluate) if is_done else strategy.request(state, order.round + 1)
     try:
         weights, notes, file = _encode_request(request, order, version, spare, needs_each_reply=strategy.needs_each_reply, is_done=is_done)
@@ -138,7 +144,7 @@ def _take_step(
         raise StrategyMistakeError(problem, _innermost(strategy.request, "request")) from None
     try:
         exact = {name: array for name, array in weights.items() if file.layout.tensor(name).dtype != "BF16"}
-        stored = encode_state(None if is_done else state, exact)
+        stored = encode_state(None if is_done else state, exact, snapshot)
         notes = replace(notes, metrics=_check_metrics(strategy.context.metrics), done=str(state.message)[:400] if is_done else None)
         return StepResult(notes, file, stored, _check_files(strategy.context.files))
     except StrategyMistakeError as error:

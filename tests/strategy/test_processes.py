@@ -45,6 +45,40 @@ def test_a_job_survives_a_kill_and_resumes_after_a_mistake(tmp_path, monkeypatch
     check_pooled(load_file(tmp_path / "run/model.safetensors"), range(3))
 
 
+EDITED = """
+import numpy as np
+from fedcore.strategy import FedAvg, Request
+from fedcore.tasks import Trained
+
+class Add(FedAvg):
+    def start(self, weights):
+        return {{"x": np.zeros(1)}}
+
+    def request(self, state, round):
+        return Request("train", state, config={{"step": {step}}})
+
+class Task:
+    def __init__(self, context):
+        pass
+
+    def samples(self):
+        return 1
+
+    def train(self, weights, work):
+        return Trained({{"x": weights["x"] + work.config["step"]}}, 1)
+"""
+
+
+@pytest.mark.slow
+def test_a_local_run_notices_an_edit_and_makes_the_next_request_again(tmp_path):
+    for rounds, step in ((2, 1), (5, 100)):
+        (tmp_path / "edited.py").write_text(EDITED.format(step=step))
+        own = {"task": {"entrypoint": "edited:Task"}, "strategy": {"entrypoint": "edited:Add"}, "workers": {"replicas": 1}}
+        write_job(tmp_path, "", rounds=rounds, **own)
+        subprocess.run([*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"], check=True)
+    assert load_file(tmp_path / "run/model.safetensors")["x"] == 2 * 1 + 3 * 100
+
+
 @pytest.mark.slow
 def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))

@@ -48,6 +48,8 @@ class BucketStorage(RunStorage):
         self._held_back = options.run_dir / ".termination.json"
         super().__init__(options.run_dir, options.termination_file and self._held_back)
         self._supervisor_file, self._given = options.termination_file, given
+        self._code = given.code if given.uid else None
+        """The code that the prefix is reserved for. A local run may continue with any code."""
         self._attempt = (given.uid, options.attempt) if given.uid else None
         self._copy = WorkingCopy(Bucket(url, options.bucket_retry_seconds), options.run_dir)
         self._loop = asyncio.get_running_loop()
@@ -60,7 +62,7 @@ class BucketStorage(RunStorage):
         """Take over the run, and restore the run directory."""
         self._held_back.unlink(missing_ok=True)
         with self._committing():
-            self._copy.take_over(self._given.job, self._attempt, self._given.code)
+            self._copy.take_over(self._given.job, self._attempt, self._code)
         manifest, uid = self._copy.manifest, self._given.uid
         if uid == manifest.uid:
             self.earlier_continuations = manifest.earlier_continuations
@@ -128,7 +130,7 @@ class BucketStorage(RunStorage):
 
     def _commit_all(self) -> None:
         with self._committing():
-            self._copy.commit(STORED, uid=self._given.uid, code=self._given.code, earlier_continuations=self.earlier_continuations)
+            self._copy.commit(STORED, uid=self._given.uid, code=self._code, earlier_continuations=self.earlier_continuations)
 
     def _commit_events(self) -> None:
         """Commit the logs. Nothing depends on this commit, so an outage is only logged: it may be over before the next checkpoint."""

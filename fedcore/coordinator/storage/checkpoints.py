@@ -7,6 +7,8 @@ complete version; what a crash leaves behind is removed at the next start. Each 
 ``versions/damaged/``. If there are versions but none is readable, or one has another format, nothing is changed and the coordinator does
 not start.
 
+The newest version is replaced if the job's code has changed. If a crash interrupts those renames, the next start completes them.
+
 A version that the state lists as ``retained``, such as the best one, gets a hard link in ``versions/retained/``, so it survives pruning.
 
 The oldest checkpoint file is reused for the next one, unless another process has it open or it has another hard link. Its pages are
@@ -83,7 +85,7 @@ class Damage(NamedTuple):
 
 
 class CheckpointStore:
-    """The checkpoint directory. Only one thread may write; files of existing versions never change and can be read at any time.
+    """The checkpoint directory. Only one thread may write; files are never modified and can be read at any time.
 
     Parameters
     ----------
@@ -143,6 +145,9 @@ class CheckpointStore:
             _check_schema(self.path(number).with_suffix(".json"))
         for number in numbers:
             stored = self._load(number)
+            if isinstance(stored, str) and self._is_half_renamed(number):
+                self._rename_parts(number)
+                stored = self._load(number)
             if isinstance(stored, StoredVersion):
                 self._newest, self._retained = number, set(stored.state.get("retained", ()))
                 self._checksums = dict(stored.state["retained_bases"])
@@ -213,7 +218,9 @@ class CheckpointStore:
     ) -> StoredVersion:
         path = self.path(version)
         retained = set(state.get("retained", ()))
-        for number in retained:
+        if self._retained_path(version).exists():  # it is a link to the version that this one replaces
+            self._retained_path(version).unlink()
+        for number in retained - {version}:
             if not self._retained_path(number).exists() and self.path(number).exists():
                 (self._folder / RETAINED).mkdir(exist_ok=True)
                 link_or_copy(self.path(number), self._retained_path(number))
@@ -248,16 +255,24 @@ class CheckpointStore:
                 optimizer = _check(file.descriptor, "the aggregation algorithm wrote an invalid state", any_values=NOTES in state)
             _write_all(state_file.fileno(), memoryview(dump_checked(full)))
             self._sync(*(partial(sync_file, fd) for fd in (*(file.descriptor for file in written), state_file.fileno())), *sync_also)
-        part.rename(path)
-        if optimizer is not None:
-            optimizer_part.rename(path.with_suffix(".optimizer"))
-        state_part.rename(path.with_suffix(".json"))
-        self._sync_folder()
+        self._rename_parts(version)
         self._prune(version)
         if retained != self._retained:  # keep the previous checkpoint's retained versions too, in case a restart has to fall back to it
             self._remove_retained(lambda number: number not in retained | self._retained)
         self._retained, self._checksums = retained, checksums | {str(version): full["base"]}
         return StoredVersion(version, path, full["base"], weights.size_bytes, checked, full, optimizer)
+
+    def _rename_parts(self, version: int) -> None:
+        path = self.path(version)
+        for suffix in (".safetensors", ".optimizer", ".json"):
+            if (part := path.with_suffix(f"{suffix}.tmp")).exists():
+                part.rename(path.with_suffix(suffix))
+        self._sync_folder()
+
+    def _is_half_renamed(self, version: int) -> bool:
+        """Return whether the weights of an existing version have been replaced, but not yet its JSON file."""
+        exists = [self.path(version).with_suffix(suffix).exists() for suffix in (".json", ".json.tmp", ".safetensors.tmp")]
+        return exists == [True, True, False]
 
     def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any], version: int = 0) -> StoredVersion:
         """Copy a checked file as a version, byte for byte."""
@@ -295,6 +310,8 @@ class CheckpointStore:
 
     def _remove_unfinished(self, version: int) -> None:
         """Delete a partly written version, so that the job's last events and its summary fit even on a full disk."""
+        if self._is_half_renamed(version):
+            return
         name = f"{version:06d}"
         pattern = f"{name}.*.tmp" if (self._folder / f"{name}.json").exists() else f"{name}.*"
         for unfinished in (self._spare, *self._folder.glob(pattern)):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore._util.text import count
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.events import FileDamaged, RolledBack
+from fedcore.protocol.strategy import NOTES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,10 +30,19 @@ class Recovery(NamedTuple):
     """The logged evaluations of the checkpoint's global model."""
     held: HeldSum | None
     """The stored masked sum of the round after the checkpoint, if any."""
+    starts_over: bool = False
+    """Whether to ignore the checkpoint, because it has only the initial weights that other code has created."""
+    is_request_outdated: bool = False
+    """Whether the checkpoint has a request that a strategy with other code has made."""
 
 
-def recover(past: RunState, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None) -> Recovery:
+def recover(
+    past: RunState, damage: Sequence[Damage], resumed: StoredVersion | None, sums: HeldSums | None, code: str | None = None
+) -> Recovery:
     """Return the state after a restart, given the state of the event log, the damaged checkpoints, and the newest intact one.
+
+    Whatever other code than ``code`` has prepared for the next round is not used. Checkpoints and masked sums record their own code, so
+    this also holds if the coordinator is restarted before it has replaced them.
 
     Raises
     ------
@@ -56,10 +66,17 @@ def recover(past: RunState, damage: Sequence[Damage], resumed: StoredVersion | N
             lost.append(str(error))
         if held is not None and past.stopped_early:  # the workers were told that it had not counted, and have discarded their state
             held, lost = None, [f"the sum of round {version + 1} was discarded when the run stopped early"]
+        elif held is not None and held.code != code:
+            held, lost = None, [f"the sum of round {version + 1} was discarded because the code has changed"]
     events: list[Event] = [FileDamaged(version=one.version, problem=one.problem) for one in damage if not _is_newer(one.version, version)]
     if lost:
         events.append(RolledBack(version=version, problem="; ".join(lost)))
-    return Recovery(events, rollbacks + bool(lost), [one for one in past.evaluations if one.version == version], held)
+    state = {} if resumed is None else resumed.state
+    is_changed = state.get("code") != code
+    # An evaluation from before the checkpoint was written is about the global model that this one has replaced.
+    evaluations = [one for one in past.evaluations if one.version == version and one.resume >= state.get("resume", 0)]
+    has_request = NOTES in state and state[NOTES]["done"] is None
+    return Recovery(events, rollbacks + bool(lost), evaluations, held, is_changed and version == 0, is_changed and has_request)
 
 
 def _is_newer(version: int, other: int | None) -> bool:

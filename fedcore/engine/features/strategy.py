@@ -46,8 +46,10 @@ class StrategyRounds(Feature):
         """Apply the strategy's notes on a new version: which workers the next round needs, whether to evaluate, and whether to stop."""
         state, notes = self.state, RoundNotes(**saved[NOTES])
         self._notes, trainers = notes, state.spec.workers.trainers
-        state.needed = range(trainers) if notes.needs_all else notes.clients
         state.is_model, state.server_metrics = notes.evaluate, notes.metrics
+        if state.is_request_outdated:
+            return
+        state.needed = range(trainers) if notes.needs_all else notes.clients
         if notes.done is not None:
             state.early_success = EndRequest(EndReason.COMPLETED, notes.done)
         elif notes.needs_all and state.spec.masking is not None and sample_size(state.spec.quorum, trainers) < trainers:

@@ -96,6 +96,7 @@ class StockFedAvg(_ServerAppStrategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Ask for the app's next training or evaluation."""
+        self._catch_up(state)
         exchange, packer = self._exchange, RecordPacker()
         message = _pack(exchange.messages[0], packer, by_name=True)
         config = {"message": json.dumps(message), "weighted_by": getattr(self.run.strategy, "weighted_by_key", WEIGHTED_BY)}
@@ -109,10 +110,7 @@ class StockFedAvg(_ServerAppStrategy):
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app the mean of the replies."""
         model, history = state["model"], state["history"]
-        if not self._attach(len(history)):
-            self._begin(model, state["tested"])
-            for samples, metrics in history:
-                self._advance(self._pooled(model, samples, metrics))
+        self._catch_up(state)
         if not self.pending["settings"].accepts_failures and replies.count < len(self._exchange.messages):  # a simulation would go on
             raise FlowerAppError(f"only {replies.count} of {len(self._exchange.messages)} nodes have replied, and accept_failures is False")
         if self._exchange.method == "train":
@@ -123,6 +121,13 @@ class StockFedAvg(_ServerAppStrategy):
         if isinstance(self._advance(self._pooled(model, samples, metrics)), Finished):
             return Done(model, evaluate=False)
         return {"model": model, "history": [*history, (samples, metrics)], "tested": self.run.tested}
+
+    def _catch_up(self, state: Any) -> None:
+        """Run the app again up to this state, unless this process already has it there."""
+        if not self._attach(len(state["history"])):
+            self._begin(state["model"], state["tested"])
+            for samples, metrics in state["history"]:
+                self._advance(self._pooled(state["model"], samples, metrics))
 
     def _pooled(self, model: Weights, samples: int, metrics: Mapping[str, float]) -> list[Message]:
         exchange, strategy = self._exchange, self.run.strategy
@@ -148,6 +153,7 @@ class AnyStrategy(_ServerAppStrategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Send the app's messages. Arrays that several of them have are sent once."""
+        self._require_run(state)
         exchange, record = self._exchange, _model(self._exchange)
         model = to_weights(record)
         if not all(np.isfinite(array).all() for array in model.values()):  # they cannot be stored as a global model
@@ -169,9 +175,12 @@ class AnyStrategy(_ServerAppStrategy):
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app each reply, in the order of the nodes."""
+        self._require_run(state)
+        return self._state(self._advance(list(self._unpack(replies))))
+
+    def _require_run(self, state: Any) -> None:
         if not self._attach(state["exchanges"]):
             raise FlowerAppError("a Flower strategy other than stock FedAvg cannot resume after a restart; start a new run")
-        return self._state(self._advance(list(self._unpack(replies))))
 
     def _unpack(self, replies: Replies) -> Iterator[Message]:
         rest = replies["replies"]

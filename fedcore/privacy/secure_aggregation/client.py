@@ -171,8 +171,8 @@ class SecureAggregationClient(Protection):
         name = f"{rollbacks}:{number}"
         if self._approved_rollback not in {None, name}:
             message = (
-                f"the coordinator has lost a checkpoint and asks to repeat the rounds from {number} on. A second sum of a round may reveal "
-                f"more than one; if the organizer confirms the loss, start this worker with --approve-rollback {name}"
+                f"the coordinator asks to repeat the rounds from {number} on, after a lost checkpoint or a change of code. A second sum of "
+                f"a round may reveal more than one; if the organizer confirms the cause, start this worker with --approve-rollback {name}"
             )
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK))
         self._member.roll_back(self._run, number, rollbacks)

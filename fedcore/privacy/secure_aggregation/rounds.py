@@ -57,6 +57,8 @@ class HeldSum(BaseModel):
     updates: list[UpdateReceived]
     """Events of the updates in the sum, for the log of the coordinator that unmasks it."""
     rollbacks: int = 0
+    code: str | None = None
+    """The code that has computed the updates. It is added when the sum is stored."""
 
 
 class SecureRounds(RoundProtocol):
