@@ -61,7 +61,8 @@ jobs:
   # placement: nodes, resources and variables; none: nothing.
   templates: any
   # Names that jobs may use; * matches any characters. serviceAccounts and secrets always apply, images and claims unless templates is any.
-  allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: []}
+  # variables and scripts apply unless templates is any or projects.allow is always.
+  allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: [], variables: [], scripts: []}
   projects:                        # code that `kubectl fedjob submit` ships to pods (docs/submit.md)
     allow: auto                    # auto: if templates is any; always; never
     index:

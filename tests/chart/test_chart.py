@@ -98,7 +98,7 @@ def test_every_variable_is_a_setting_and_the_values_are_read(render):
 
 
 def test_what_jobs_may_do_reaches_the_operator(render):
-    allowed = {"images": ["registry.example.com/*"], "secrets": ["a", "b-*"]}
+    allowed = {"images": ["registry.example.com/*"], "secrets": ["a", "b-*"], "variables": ["MLFLOW_*"], "scripts": ["ml/train.py"]}
     (container,) = render("--set=jobs.templates=placement", f"--set-json=jobs.allowed={json.dumps(allowed)}").one("Deployment", "r")[
         "spec"
     ]["template"]["spec"]["containers"]
@@ -106,6 +106,7 @@ def test_what_jobs_may_do_reaches_the_operator(render):
     assert settings.templates == "placement"
     assert settings.allowed_images == ("registry.example.com/*",)
     assert settings.allowed_secrets == ("a", "b-*")
+    assert (settings.allowed_variables, settings.allowed_scripts) == (("MLFLOW_*",), ("ml/train.py",))
     assert settings.allowed_service_accounts == settings.allowed_claims == ()
 
 

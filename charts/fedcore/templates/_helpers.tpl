@@ -125,6 +125,8 @@ env:
   - {name: FEDCORE_ALLOWED_SERVICE_ACCOUNTS, value: {{ join "," .Values.jobs.allowed.serviceAccounts | quote }}}
   - {name: FEDCORE_ALLOWED_SECRETS, value: {{ join "," .Values.jobs.allowed.secrets | quote }}}
   - {name: FEDCORE_ALLOWED_CLAIMS, value: {{ join "," .Values.jobs.allowed.claims | quote }}}
+  - {name: FEDCORE_ALLOWED_VARIABLES, value: {{ join "," .Values.jobs.allowed.variables | quote }}}
+  - {name: FEDCORE_ALLOWED_SCRIPTS, value: {{ join "," .Values.jobs.allowed.scripts | quote }}}
   {{- with .Values.jobs.projects }}
   {{- if and .index.url (not .index.egress) $.Values.jobs.networkPolicy.enabled }}
   {{- fail "jobs.projects.index.url needs jobs.projects.index.egress, because network policies keep pods from reaching the index" }}

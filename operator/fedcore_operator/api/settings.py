@@ -83,13 +83,17 @@ class OperatorSettings(_Settings):
     """What jobs may set in pod templates. ``any``: everything; ``placement``: nodes, resources and variables; ``none``: nothing. The lists
     of images and claims below apply unless it is ``any``; those of ServiceAccounts and Secrets always apply."""
     allowed_images: NameList = ("*",)
-    """Images that jobs may use, separated by commas. ``*`` matches any characters, here and in the next three lists."""
+    """Images that jobs may use, separated by commas. ``*`` matches any characters, here and in the next five lists."""
     allowed_service_accounts: NameList = ()
     """ServiceAccounts that jobs may use."""
     allowed_secrets: NameList = ()
     """Secrets that jobs may read."""
     allowed_claims: NameList = ()
     """Existing PersistentVolumeClaims that jobs may mount."""
+    allowed_variables: NameList = ()
+    """Environment variables that jobs may set. It applies unless ``templates`` is ``any`` or ``projects`` is ``always``."""
+    allowed_scripts: NameList = ()
+    """Scripts of an image that jobs may name in ``task.script.path``. It applies whenever ``allowed_variables`` does."""
     projects: Literal["auto", "always", "never"] = "auto"
     """Whether jobs may ship code in ``spec.project``. ``auto``: only if ``templates`` is ``any``, which lets them run any code anyway."""
     project_index: str = ""

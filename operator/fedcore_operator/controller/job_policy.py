@@ -7,15 +7,18 @@ dry run of its pods and before each pod creation, since ``workers.data`` may gro
 from __future__ import annotations
 
 import json
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
+from fedcore.spec import parse_indexes
 from fedcore_operator.api.names import QUEUE_LABEL, Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
+    from fedcore.spec import DataEntry
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.profiles import Profile, RoleProfile
     from fedcore_operator.api.settings import OperatorSettings
@@ -25,6 +28,8 @@ _CONTAINER_FIELDS = {"env", "name", "resources"}
 _CLAIM_FIELDS = {"accessModes", "resources", "storageClassName"}
 """Excludes the fields that bind another volume or clone another claim."""
 _PLACEMENT_FIELDS = _POD_FIELDS - {"serviceAccountName"} | {"initContainers"}
+_DATA_DIRS = ("/data", "/mnt")
+"""Where data may be mounted if users' code is forbidden. Neither Python nor the dynamic loader searches there."""
 _VALUE_CHARS = 80
 
 
@@ -49,6 +54,7 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
         *_bucket_problems(job, profile),
         *_project_problems(job, settings),
         *([] if is_open else policy.problems(job)),
+        *([] if is_open or settings.projects == "always" else policy.code_problems(job)),
         *policy.credential_problems(job, profile),
     ]
 
@@ -67,6 +73,19 @@ def _lost_bucket(job: Job, profile: Profile) -> str:
         return ""
     found = f"keeps runs below {prefix}" if prefix else "has no bucket"
     return f"spec.profile: the run is kept in {url}, but the profile {name} {found}; the job needs a profile with the bucket of its run"
+
+
+def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
+    """Yield the data volumes whose files could end up where a worker looks for code."""
+    mounts = {position: PurePosixPath(entry.mount_path) for position, entry in enumerate(data) if entry.mount_path is not None}
+    for position, mount in mounts.items():
+        forbidden = f"spec.workers.data[{position}].mountPath: {mount} is forbidden; unless jobs.projects.allow=always"
+        workers = set(parse_indexes(data[position].indexes))
+        outer = [other for other, path in mounts.items() if path in mount.parents and workers & set(parse_indexes(data[other].indexes))]
+        if ".." in mount.parts or not any(mount.is_relative_to(folder) for folder in _DATA_DIRS):
+            yield f"{forbidden}, data must be mounted at or below {' or '.join(_DATA_DIRS)}"
+        elif outer:  # the container runtime follows links in the outer volume, which may lead anywhere
+            yield f"{forbidden}, a volume must not be mounted inside another ({mounts[outer[0]]})"
 
 
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
@@ -136,6 +155,8 @@ class _Policy:
             "serviceAccounts": settings.allowed_service_accounts,
             "secrets": settings.allowed_secrets,
             "claims": settings.allowed_claims,
+            "variables": settings.allowed_variables,
+            "scripts": settings.allowed_scripts,
         }
 
     def credential_problems(self, job: Job, profile: Profile) -> Iterator[str]:
@@ -175,6 +196,25 @@ class _Policy:
             yield from self._name(f"{path}.claimName", entry.claim_name, "claims")
             for kind, source in (entry.volume or {}).items():
                 yield from self._volume(f"{path}.volume.{kind}", kind, source)
+            if self._templates == "none":
+                placement = {"nodeSelector": entry.node_selector, "resources": entry.resources}
+                rule = "leaves nodes and resources to the profile"
+                yield from (self._problem(f"{path}.{field}", value, rule) for field, value in placement.items() if value)
+
+    def code_problems(self, job: Job) -> Iterator[str]:
+        """Yield the ways other than ``spec.project`` in which a job could make an allowed image run code of its own.
+
+        Too many variables (``PYTHONPATH``, ``LD_PRELOAD``) and scripts (``timeit.py``) can do that for a list of forbidden ones.
+        """
+        spec = job.spec
+        yield from _mount_problems(spec.workers.data)
+        if spec.task.script is not None:
+            yield from self._name("spec.task.script.path", spec.task.script.path, "scripts")
+        for part, template in (("coordinator", spec.coordinator.template), ("workers", spec.workers.template)):
+            for position, container in enumerate((template or {}).get("spec", {}).get("containers", [])):
+                path = f"spec.{part}.template.spec.containers[{position}].env"
+                for number, variable in enumerate(container.get("env", [])):
+                    yield from self._name(f"{path}[{number}].name", variable.get("name"), "variables")
 
     def _template(self, path: str, template: Mapping[str, Any], role: Role) -> Iterator[str]:
         if self._templates == "none":

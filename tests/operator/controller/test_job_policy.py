@@ -14,6 +14,8 @@ PLACEMENT = SETTINGS.model_copy(
         "allowed_service_accounts": ("trainer",),
         "allowed_secrets": ("tracking-*",),
         "allowed_claims": ("site-*", "results"),
+        "allowed_variables": ("KEY", "MLFLOW_*"),
+        "allowed_scripts": ("approved/*",),
     }
 )
 OPEN = SETTINGS.model_copy(update={"allowed_service_accounts": ("*",), "allowed_secrets": ("*",)})
@@ -201,8 +203,8 @@ ALLOWED = {
     "workers.image": "registry.example.com/ml/mine:1",
     "workers.stateClaimTemplate": {"spec": {"resources": {"requests": {"storage": "1Gi"}}, "storageClassName": "fast"}},
     "workers.data": [
-        {"indexes": "0-3", "claimName": "site-{index}", "mountPath": "/data", "nodeSelector": {"zone": "a"}},
-        {"indexes": "1", "volume": {"configMap": {"name": "x"}}, "mountPath": "/more", "resources": {"limits": {"memory": "1Gi"}}},
+        {"indexes": "0-3", "claimName": "site-{index}", "mountPath": "/data"},
+        {"indexes": "1", "volume": {"configMap": {"name": "x"}}, "mountPath": "/mnt/more"},
     ],
     "coordinator.checkpoint.claimName": "results",
 }
@@ -212,7 +214,7 @@ def test_what_placement_allows():
     worker = {
         "name": "worker",
         "resources": {"limits": {"nvidia.com/gpu": 1}},
-        "env": [{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"secretKeyRef": {"name": "tracking-key", "key": "k"}}}],
+        "env": [{"name": "MLFLOW_X", "value": "1"}, {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "tracking-key", "key": "k"}}}],
     }
     template = {
         "spec": {"nodeSelector": {"gpu": "yes"}, "tolerations": [{"key": "spot"}], "serviceAccountName": "trainer", "containers": [worker]}
@@ -224,6 +226,75 @@ def test_without_templates_the_other_fields_remain():
     assert forbidden_fields(make_job(ALLOWED), NONE) == []
     (problem,) = forbidden_fields(make_job({**ALLOWED, **pod(nodeSelector={"a": "b"})}), NONE)
     assert problem == 'spec.workers.template.spec: {"nodeSelector": {"a": "b"}} is forbidden; jobs.templates=none allows no templates'
+
+
+@pytest.mark.parametrize(("field", "value"), [("nodeSelector", {"zone": "a"}), ("resources", {"limits": {"memory": "1Gi"}})])
+def test_without_templates_a_data_entry_cannot_place_a_worker(field, value):
+    job = make_job(data(claimName="site-0", **{field: value}))
+    (problem,) = forbidden_fields(job, NONE)
+    assert problem.startswith(f"spec.workers.data[0].{field}: ")
+    assert forbidden_fields(job, PLACEMENT) == []
+
+
+def mounts(*paths, indexes=("0", "0")):
+    entries = zip(paths, indexes, strict=False)
+    return {"workers.data": [{"indexes": index, "mountPath": path, "volume": {"configMap": {"name": "x"}}} for path, index in entries]}
+
+
+def script(path, *args):
+    return {"task": {"script": {"path": path, "args": list(args)}}}
+
+
+CODE_PATHS = [
+    "/opt/fedcore/lib/python3.11/site-packages/mine",
+    "/tmp",
+    "/tmp/.local",
+    "/usr/local/bin",
+    "/etc",
+    "/",
+    "/database",
+    "/data/../opt/fedcore",
+]
+COORDINATOR_VARIABLE = {"spec": {"containers": [{"name": "coordinator", "env": [{"name": "FEDCORE_TRACKERS", "value": "a:b"}]}]}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        *(pytest.param(mounts(path), "workers.data[0].mountPath", id=path) for path in CODE_PATHS),
+        pytest.param(mounts("/data/link/mine", "/data/"), "workers.data[0].mountPath", id="through a link in another volume"),
+        *(
+            pytest.param(container(env=[{"name": name, "value": "/data"}]), "workers.template.spec.containers[0].env[0].name", id=name)
+            for name in ("PYTHONPATH", "LD_PRELOAD", "PATH", "HOME", "FEDCORE_JOB_DIR")
+        ),
+        pytest.param(
+            {"coordinator.template": COORDINATOR_VARIABLE}, "coordinator.template.spec.containers[0].env[0].name", id="in the coordinator"
+        ),
+        pytest.param(script("timeit.py", "import os"), "task.script.path", id="a script of Python that runs its argument"),
+    ],
+)
+@pytest.mark.parametrize("projects", ["auto", "never"])
+def test_forbidden_code_has_no_other_way_in(changes, field, projects):
+    job = make_job(changes)
+    (problem,) = forbidden_fields(job, PLACEMENT.model_copy(update={"projects": projects}))
+    assert problem.startswith(f"spec.{field}: ")
+    assert any(problem.startswith("spec.") for problem in forbidden_fields(job, NONE.model_copy(update={"projects": projects})))
+    assert forbidden_fields(job, PLACEMENT.model_copy(update={"projects": "always"})) == []
+    assert forbidden_fields(job, OPEN) == []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param(mounts("/data/", "/mnt"), id="the folders for data"),
+        pytest.param(mounts("/data/a", "/data/ab"), id="side by side"),
+        pytest.param(mounts("/data", "/data/a", indexes=("0", "1")), id="nested paths in different workers"),
+        pytest.param(script("approved/train.py"), id="a listed script"),
+        pytest.param({"task.entrypoint": "os:system"}, id="any module of the image"),
+    ],
+)
+def test_what_remains_where_code_is_forbidden(changes):
+    assert forbidden_fields(make_job(changes), NONE) == []
 
 
 @pytest.mark.parametrize(
