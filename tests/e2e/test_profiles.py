@@ -60,11 +60,11 @@ def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_pa
 
 
 def failed_test(cluster):
-    """Return the errors of a ``helm test`` that must fail."""
+    """Return the errors of a ``helm test`` that must fail, sorted by profile."""
     command = [cluster.helm_program, "test", "fedcore", "--namespace=system", "--logs"]
     done = subprocess.run(command, env=cluster.environment(), capture_output=True, text=True, timeout=400)
     assert done.returncode != 0, done.stdout
-    return [line for line in done.stdout.splitlines() if line.startswith("error: ")]
+    return sorted(line for line in done.stdout.splitlines() if line.startswith("error: "))
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -16,10 +17,11 @@ from fedcore_operator.api.conditions import ConditionType, condition
 from fedcore_operator.api.job import Job, parse_job
 from fedcore_operator.api.names import OPERATOR_LABELS
 from fedcore_operator.api.profiles import profile_name, with_bucket
+from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS, STARTING
 from fedcore_operator.resources.preflight import preflight_job, preflight_manifests
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from fedcore_operator.api.profiles import Profile
     from fedcore_operator.api.settings import OperatorSettings
@@ -34,8 +36,15 @@ _REMEDIES = {
     "dns": "add the pods or the address of the cluster's DNS to the value dns",
     "volume": "set {profile}.checkpointVolume.storageClass to a class that can provide a volume",
     "bucket": "check the values egress, serviceAccountName and env in {profile}.coordinator, and {profile}.bucket",
-    "pod": "check the values image, resources, nodeSelector and tolerations in {profile}.coordinator",
+    "image": "check the values {profile}.coordinator.image and imagePullSecrets",
+    "env": "create what {profile}.coordinator.env refers to in this namespace, or correct that value",
+    "node": "check the values resources, nodeSelector, affinity and tolerations in {profile}.coordinator",
+    "pod": "check the values image, resources and env in {profile}.coordinator",
 }
+_PERMANENT = re.compile(
+    r"InvalidImageName|ErrImageNeverPull|CreateContainerConfigError: (.* not found$|couldn't find key)|storageclass.* not found$"
+)
+"""Causes that waiting cannot fix. Others may pass: an autoscaler adds a node, or a registry comes back."""
 _PASSED = {
     "policy": "its network policy is enforced",
     "dns": "DNS resolves the names of Services",
@@ -48,18 +57,17 @@ _PASSED = {
 class CheckResult:
     """One line of the output."""
 
-    level: Literal["ok", "warning", "error"]
+    level: Literal["ok", "waiting", "warning", "error"]
     text: str
 
 
-async def check_installation(kube: KubernetesApi, settings: OperatorSettings) -> list[CheckResult]:
-    """Return the results of all checks. Profiles are tried only if the operator is ready."""
+async def check_installation(kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
+    """Run all checks, and pass each result to ``report`` as soon as it is known. Profiles are tried only if the operator is ready."""
     pods = await kube.list_all("Pod", settings.operator_namespace)
     operator = check_operator(pods.body.get("items") or [], settings.operator_namespace)
-    if operator.level == "error":
-        return [operator]
-    profiles = await asyncio.gather(*(_check_profile(kube, name, settings) for name in settings.profiles))
-    return [operator, *(result for results in profiles for result in results)]
+    report(operator)
+    if operator.level != "error":
+        await asyncio.gather(*(_check_profile(kube, name, settings, report) for name in settings.profiles))
 
 
 def check_operator(pods: list[Manifest], namespace: str) -> CheckResult:
@@ -86,28 +94,34 @@ def namespace_for(profile: Profile, settings: OperatorSettings) -> str | None:
     return next((name for name in usable if profile.allows(name)), None)
 
 
-async def _check_profile(kube: KubernetesApi, name: str, settings: OperatorSettings) -> list[CheckResult]:
+async def _check_profile(kube: KubernetesApi, name: str, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
     namespace = namespace_for(settings.profiles[name], settings)
     if namespace is None:
-        return [CheckResult("warning", f"profile {name} was not tried; set the value test.namespace to a namespace that may use it")]
+        report(CheckResult("warning", f"profile {name} was not tried; set the value test.namespace to a namespace that may use it"))
+        return
+
+    def report_profile(result: CheckResult) -> None:
+        report(CheckResult(result.level, f"profile {name} in namespace {namespace}: {result.text}"))
+
     created = await kube.create(preflight_job(name, namespace, settings))
     if not created.ok:
-        results = [CheckResult("error", f"{created.status.message}; create the namespace, or set the value test.namespace")]
-    else:
-        metadata = created.body["metadata"]
-        try:
-            results = await _Preflight(kube, settings).run(namespace, metadata["name"])
-        finally:
-            await kube.delete(KIND, namespace, metadata["name"], metadata["uid"])
-    return [CheckResult(result.level, f"profile {name} in namespace {namespace}: {result.text}") for result in results]
+        report_profile(CheckResult("error", f"{created.status.message}; create the namespace, or set the value test.namespace"))
+        return
+    metadata = created.body["metadata"]
+    try:
+        for result in await _Preflight(kube, settings, report_profile).run(namespace, metadata["name"]):
+            report_profile(result)
+    finally:
+        await kube.delete(KIND, namespace, metadata["name"], metadata["uid"])
 
 
 class _Preflight:
-    """Tries the profile of one test job, within one deadline."""
+    """Tries the profile of one test job, within one deadline. Meanwhile, ``report`` is told what its pod is waiting for."""
 
-    def __init__(self, kube: KubernetesApi, settings: OperatorSettings) -> None:
+    def __init__(self, kube: KubernetesApi, settings: OperatorSettings, report: Callable[[CheckResult], None]) -> None:
         self._kube = kube
         self._settings = settings
+        self._report = report
         self._clock = asyncio.get_running_loop().time
         self._deadline = self._clock() + _PROFILE_SECONDS
 
@@ -128,20 +142,27 @@ class _Preflight:
             if not response.ok:
                 return [CheckResult("error", response.status.message)]
             objects[manifest["kind"]] = dict(response.body)
-        return list(_results(await self._problems(objects["Pod"], objects.get("PersistentVolumeClaim")), profile_name(job)))
+        profile = profile_name(job)
+        return list(_results(await self._problems(objects["Pod"], objects.get("PersistentVolumeClaim"), profile), profile))
 
-    async def _problems(self, pod: Manifest, claim: Manifest | None) -> dict[str, str]:
+    async def _problems(self, pod: Manifest, claim: Manifest | None, profile: str) -> dict[str, str]:
         """Return what the pod reports when it ends, or why it does not."""
+        reported: set[str] = set()
         while True:
             response = await self._kube.get(pod)
             pod = dict(response.body) if response.ok else pod
             if pod["status"]["phase"] == "Succeeded":
                 return dict(json.loads(pod["status"]["containerStatuses"][0]["state"]["terminated"]["message"]))
             warning = "" if claim is None or pod["spec"].get("nodeName") else await self._last_warning(claim)
-            is_hopeless = pod["status"]["phase"] == "Failed" or (warning.startswith("storageclass") and warning.endswith("not found"))
-            if is_hopeless or not await self._wait():
-                state = _pod_state(pod)
-                return {"volume": warning or state} if warning or "persistentvolume" in state.lower().replace(" ", "") else {"pod": state}
+            cause = warning or _pod_state(pod)
+            check = "volume" if warning else _blame(cause)
+            if pod["status"]["phase"] == "Failed" or _PERMANENT.match(cause):
+                return {check: cause}
+            if cause not in {*STARTING, "Pending", "Running", "Completed", *reported}:
+                reported.add(cause)
+                self._report(CheckResult("waiting", f"{check}: {cause}; if this lasts, {_remedy(check, profile)}"))
+            if not await self._wait():
+                return {check: cause}
 
     async def _last_warning(self, claim: Manifest) -> str:
         response = await self._kube.list_warnings(claim["metadata"]["namespace"], claim["metadata"]["uid"])
@@ -158,8 +179,21 @@ def _results(problems: Mapping[str, str], profile: str) -> Iterator[CheckResult]
         if not problem:
             yield CheckResult("ok", _PASSED[check])
         else:
-            remedy = _REMEDIES[check].format(profile=f"profiles.{profile}")
-            yield CheckResult("warning" if check == "policy" else "error", f"{check}: {problem}; {remedy}")
+            yield CheckResult("warning" if check == "policy" else "error", f"{check}: {problem}; {_remedy(check, profile)}")
+
+
+def _remedy(check: str, profile: str) -> str:
+    return _REMEDIES[check].format(profile=f"profiles.{profile}")
+
+
+def _blame(state: str) -> str:
+    """Return the key in `_REMEDIES` for a result of `_pod_state`."""
+    reason = state.partition(":")[0]
+    if "persistentvolume" in state.lower().replace(" ", ""):
+        return "volume"
+    if reason in IMAGE_PULL_ERRORS:
+        return "image"
+    return {"CreateContainerConfigError": "env", "Unschedulable": "node"}.get(reason, "pod")
 
 
 def _pod_state(pod: Manifest) -> str:

@@ -28,7 +28,7 @@ from fedcore_operator.metrics.counters import OperatorCounters
 from fedcore_operator.metrics.exposition import StateCollector, metrics_handler
 from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
-from fedcore_operator.runtime.check import check_installation
+from fedcore_operator.runtime.check import CheckResult, check_installation
 from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.health import Health
 from fedcore_operator.runtime.hub import run_hub
@@ -88,15 +88,25 @@ async def _run(settings: OperatorSettings, *, only_check: bool) -> int:
             return EXIT_NOT_READY
         if only_check:
             print("ok: the CRDs are installed, and the operator has its permissions", flush=True)
-            results = await check_installation(kube, settings)
-            print("\n".join(f"{result.level}: {result.text}" for result in results))
-            return EXIT_NOT_READY if any(result.level == "error" for result in results) else 0
+            return await _check(kube, settings)
         credentials = await open_credentials(kube, settings)
         if settings.hub_secret:
             await create_hub_key(kube, settings, credentials)
         return await _Operator(kube, settings, credentials, registry, counters).run()
     finally:
         await kube.close()
+
+
+async def _check(kube: KubernetesApi, settings: OperatorSettings) -> int:
+    """Print the results of ``helm test`` as they arrive, and return its exit code."""
+    levels = set()
+
+    def report(result: CheckResult) -> None:
+        levels.add(result.level)
+        print(f"{result.level}: {result.text}", flush=True)
+
+    await check_installation(kube, settings, report)
+    return EXIT_NOT_READY if "error" in levels else 0
 
 
 class _Operator:
