@@ -1552,6 +1552,14 @@ spec:
                     description: SHA-256 of that file.
                     type: string
                     maxLength: 64
+                  workersWithState:
+                    description: Number of workers that have saved a client state, which they need if the job is continued.
+                    type: integer
+                    minimum: 0
+                  workersLostState:
+                    description: Number of workers that lost their client state and went on from the initial one.
+                    type: integer
+                    minimum: 0
                 required: [reason]
               delivery:
                 description: Delivery of the final model to the sites that were away when the job succeeded. Unset if none was.

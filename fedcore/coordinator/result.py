@@ -63,6 +63,8 @@ class ResultWriter:
                 "metrics": summary["metrics"] or {},
                 **_selection(summary),
                 **({"undelivered": summary["sites_undelivered"][:UNDELIVERED_SITES]} if "sites_undelivered" in summary else {}),
+                **({"workers_with_state": summary["workers_with_state"]} if "workers_with_state" in summary else {}),
+                **({"workers_lost_state": len(summary["workers_lost_state"])} if "workers_lost_state" in summary else {}),
                 "artifact": MODEL,
                 **self._model_digest(),
             }

@@ -409,7 +409,9 @@ class ClientsUnbatched(Event):
 class RoundClosed(Event):
     """A round has ended. Written once the new global model is durable."""
 
-    omitted_if_none = frozenset({"opened_at", "clients", "clients_empty", "clients_rejected", "clients_spent", "epsilon", "train_metrics"})
+    omitted_if_none = frozenset(
+        {"opened_at", "clients", "clients_empty", "clients_rejected", "clients_spent", "epsilon", "train_metrics", "workers_with_state"}
+    )
 
     event: Literal["round_closed"] = "round_closed"
     round: int
@@ -442,6 +444,8 @@ class RoundClosed(Event):
     """Simulated clients whose updates were rejected, if there were any."""
     clients_spent: int | None = None
     """Simulated clients that declined the round because their privacy budget is spent, if there were any."""
+    workers_with_state: int | None = None
+    """Number of workers that have saved a client state so far, if any have."""
     opened_at: Time | None = None
     """When it was last opened."""
 

@@ -105,6 +105,8 @@ class RunState:
     """Workers that could not finish, with the reason."""
     delivered: set[str] = field(default_factory=set)
     """Sites that have received the final model after the end."""
+    workers_with_state: int = 0
+    """Number of workers that have saved a client state."""
     state_lost: dict[str, int] = field(default_factory=dict)
     """Workers that have lost their client state, with its round."""
     damaged: dict[int | None, str] = field(default_factory=dict)
@@ -253,6 +255,7 @@ class RunState:
 
     def _close_round(self, event: RoundClosed) -> None:
         self.epsilon = event.epsilon
+        self.workers_with_state = event.workers_with_state or 0
         self.updates["rejected"] += event.clients_rejected or 0
         for name, clients in (("empty", event.clients_empty), ("budget_spent", event.clients_spent)):
             if clients:

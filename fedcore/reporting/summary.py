@@ -87,6 +87,7 @@ def summarize(
         **({"tensors_imprecise": sorted(state.imprecise)} if state.imprecise else {}),
         **({"clients_unbatched": list(state.unbatched)} if state.unbatched else {}),
         **({"best_damaged": state.damaged[best]} if (best := evaluated and evaluated.best_version) in state.damaged else {}),
+        **({"workers_with_state": state.workers_with_state} if state.workers_with_state else {}),
         **({"workers_lost_state": state.state_lost} if state.state_lost else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         "worker_restarts": state.worker_restarts if worker_restarts is None else worker_restarts,

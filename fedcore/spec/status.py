@@ -286,6 +286,10 @@ class ResultStatus(StatusModel):
     """File with the model, in the run directory."""
     sha256: Annotated[str, Field(max_length=64)] = ""
     """SHA-256 of that file."""
+    workers_with_state: Count = 0
+    """Number of workers that have saved a client state, which they need if the job is continued."""
+    workers_lost_state: Count = 0
+    """Number of workers that lost their client state and went on from the initial one."""
 
 
 class Continuation(StatusModel):

@@ -188,7 +188,7 @@ _CHECK_OPERATOR = (
 def explain(snapshot: Snapshot, now: datetime) -> str:
     """Return a paragraph about the state of the job, and one about what to do, if there is anything to do."""
     text = Sentences()
-    state = (_operator(snapshot, now), _standing(snapshot, now), _awaited(snapshot))
+    state = (_operator(snapshot, now), _standing(snapshot, now), _client_state(snapshot), _awaited(snapshot))
     for part in (*state, waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
         for sentence, *todo in part:
             text.add(sentence, *todo)
@@ -384,6 +384,15 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if quorum is not None and quorum.status != "True" and not is_explained:
         explanation = CONDITIONS.get(quorum.reason, _UNKNOWN)
         yield reasoned("", explanation, quorum.reason, quorum.message), explanation.do
+
+
+def _client_state(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
+    """Say if client state was lost, or if the job would have to continue without it."""
+    result = snapshot.status.result
+    yield (snapshot.state_loss,)
+    if result is not None and result.workers_with_state and not snapshot.keeps_state and (snapshot.claim or snapshot.url):
+        yield ("Its workers kept their client state in their pods, so continuing the job would reset that state and change the result",)
+        yield ("To keep the state, start a new job with workers.stateClaimTemplate",)
 
 
 def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from fedcore._util.text import one_line
+from fedcore._util.text import count, one_line
 from fedcore.cli.fedjob.origin import Origin, read_origin
 from fedcore.cli.fedjob.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.summary import End
-from fedcore.spec import Quorum, Status
+from fedcore.spec import Quorum, Status, parse_indexes
 from fedcore.spec.quorum import required
 from fedcore.spec.times import parse_time
 
@@ -58,6 +58,8 @@ class Snapshot:
     """How many of the replicas only evaluate."""
     rounds: int
     quorum: Quorum
+    keeps_state: bool
+    """Whether client state outlives the job's pods, because it is on claims or all workers belong to sites."""
     worker_restarts: int
     coordinator_restarts: int
     startup_deadline: int
@@ -111,6 +113,13 @@ class Snapshot:
         polled = progress.recent_rounds[-1].round if progress is not None and progress.recent_rounds else 0
         return max(polled, 0 if self.status.continuation is None else self.status.continuation.completed_rounds)
 
+    @property
+    def state_loss(self) -> str:
+        """A sentence about the workers that lost their client state during a job that has ended. Empty if none did."""
+        lost = 0 if self.status.result is None else self.status.result.workers_lost_state
+        effect = "went on from the initial one, so the result differs from an undisturbed run"
+        return f"{count(lost, 'worker')} lost the client state and {effect}" if lost else ""
+
     @cached_property
     def entries(self) -> dict[int, WorkerIndex]:
         """Entries of ``status.workerIndexes``, by index."""
@@ -160,6 +169,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
             round_timeout_seconds=int(quorum.get("roundTimeoutSeconds", 600)),
             loss_grace_period_seconds=int(quorum.get("lossGracePeriodSeconds", 900)),
         ),
+        keeps_state=_keeps_state(workers),
         worker_restarts=int(workers.get("maxRestartsPerWorker", 3)),
         coordinator_restarts=int(coordinator.get("maxRestarts", 3)),
         startup_deadline=int(spec.get("startupDeadlineSeconds", 1800)),
@@ -185,6 +195,11 @@ def number(text: str) -> float | None:
 def metric_values(metrics: Iterable[MetricValue]) -> dict[str, float]:
     """Return the metrics of the status that are known, by name."""
     return {one.name: value for one in metrics if (value := number(one.value)) is not None}
+
+
+def _keeps_state(workers: Mapping[str, Any]) -> bool:
+    at_sites = {index for site in workers.get("sites") or () for index in parse_indexes(site["indexes"])}
+    return "stateClaimTemplate" in workers or "stateClaimName" in workers or at_sites.issuperset(range(workers.get("replicas") or 1))
 
 
 def _status(raw: Any) -> Status:

@@ -86,6 +86,8 @@ def closing_lines(snapshot: Snapshot) -> list[str]:
     lines = [" · ".join(parts)]
     if status.result is not None and (best := status.result.best) is not None:
         lines.append(f"  Best    {best.metric} {best.value} in round {best.round}")
+    if snapshot.state_loss:
+        lines.append(f"  Warning {snapshot.state_loss}")
     if result.phase is Phase.FAILED:
         lines += [f"  {end.message}"] if end.message else []
         lines.append(f"  Next    kubectl fedjob why {snapshot.name} -n {snapshot.namespace}")

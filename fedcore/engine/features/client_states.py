@@ -37,6 +37,10 @@ class ClientStates(Feature):
         since, counted = self._since.get(worker.index), self.state.counted.get(worker.index, 0)
         return order if since is None or counted < since or order.counted != counted else order.model_copy(update={"has_state": True})
 
+    def summary(self) -> dict[str, Any]:
+        """Return the number of workers that have saved a client state, if any have."""
+        return {"workers_with_state": len(self._since)} if self._since else {}
+
     def save(self) -> dict[str, Any]:
         """Save the first round with a client state for each worker."""
         return {"state_since": {str(index): number for index, number in self._since.items()}} if self._since else {}

@@ -57,7 +57,7 @@ ENDS = {
     ),
     "TaskFailed": Explanation(
         "the task failed in the same way on so many workers that no round could reach the quorum",
-        "correct the task at the line in the message; " + WORKER_LOGS + " show the whole error; " + _AGAIN,
+        "correct the task at the line in the message; " + WORKER_LOGS + " to see the whole error; " + _AGAIN,
     ),
     "UpdatesRejected": Explanation(
         "the updates of so many workers were rejected for the same reason that no round could reach the quorum, or one update claimed "
@@ -297,11 +297,14 @@ class Sentences:
         self.do += [one for one in todo if one and one not in self.do]
 
     def paragraphs(self, **names: str) -> str:
-        """Return one paragraph with the sentences and, if there is advice, another with the advice and its placeholders filled in."""
+        """Return one paragraph with the sentences and, if there is advice, another with the advice and its placeholders filled in.
+
+        Advice that is part of other advice is left out.
+        """
         state = " ".join(self.said)
         if not self.do:
             return state
-        todo = [one.format(**names) for one in self.do]
+        todo = [one.format(**names) for one in self.do if not any(one in other for other in self.do if other != one)]
         return f"{state}\n\nWhat to do: {'. '.join(one[0].upper() + one[1:] if one[0].isalpha() else one for one in todo)}."
 
 

@@ -44,7 +44,14 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     # A short job may end between two reconciles. If a round closed, there was a quorum.
     met_at = status.quorum_first_met_time or (now if result.rounds else None)
     written = ResultStatus(
-        reason=str(result.reason), rounds=result.rounds, metrics=metrics, best=best, artifact=result.artifact, sha256=result.sha256
+        reason=str(result.reason),
+        rounds=result.rounds,
+        metrics=metrics,
+        best=best,
+        artifact=result.artifact,
+        sha256=result.sha256,
+        workers_with_state=result.workers_with_state,
+        workers_lost_state=result.workers_lost_state,
     )
     status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
     total = job.spec.rounds if isinstance(job, Job) else result.rounds

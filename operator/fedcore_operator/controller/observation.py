@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fedcore_operator.controller.admission import DryRunResult
 
 _MESSAGE_CHARS = 512
-_MAX_ROUNDS = 100_000
+_MAX_COUNT = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,6 +169,8 @@ class CoordinatorResult:
     best_value: float | None = None
     undelivered: tuple[str, ...] = ()
     """Sites that lack the final model."""
+    workers_with_state: int = 0
+    workers_lost_state: int = 0
 
 
 def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
@@ -288,13 +290,13 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
     reason = report.get("reason")
     if report.get("final") is not True or not isinstance(reason, str) or reason not in set(EndReason):
         return None
-    rounds, metrics = report.get("rounds"), report.get("metrics")
+    metrics = report.get("metrics")
     best_round, best_value = report.get("best_round"), report.get("best_value")
     sites = report["undelivered"][:UNDELIVERED_SITES] if isinstance(report.get("undelivered"), list) else []
     return CoordinatorResult(
         reason=EndReason(reason),
         message=_text(report, "message"),
-        rounds=rounds if isinstance(rounds, int) and 0 <= rounds <= _MAX_ROUNDS else 0,
+        rounds=_count(report, "rounds"),
         metrics=tuple((name, float(value)) for name, value in metrics.items() if isinstance(value, int | float))
         if isinstance(metrics, dict)
         else (),
@@ -304,7 +306,15 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         best_round=best_round if isinstance(best_round, int) else None,
         best_value=best_value if isinstance(best_value, float) else None,
         undelivered=tuple(one_line(name)[:128] for name in sites if isinstance(name, str)),
+        workers_with_state=_count(report, "workers_with_state"),
+        workers_lost_state=_count(report, "workers_lost_state"),
     )
+
+
+def _count(raw: Mapping[str, Any], name: str) -> int:
+    """Return a number of rounds or workers that a pod may have written; 0 if it is missing or impossible."""
+    value = raw.get(name)
+    return value if isinstance(value, int) and 0 <= value <= _MAX_COUNT else 0
 
 
 def _text(raw: Mapping[str, Any], name: str) -> str:

@@ -9,6 +9,7 @@ import pytest
 
 from fedcore.cli.fedjob.explain import explain, named
 from fedcore.cli.fedjob.pods import IMAGE_PULL_FAILED
+from fedcore.cli.fedjob.watch import closing_lines
 from fedcore.client.exit_status import ExitReason, after_fault
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.messages import FaultCode
@@ -56,6 +57,38 @@ def test_it_says_how_to_continue_and_why_a_job_does_not():
     done["status"]["conditions"][0]["observedGeneration"] = 99
     for words in ("on the claim c;", "--rounds N", "It does not continue (CannotContinue): no"):
         assert words in told(done)
+
+
+@pytest.mark.parametrize("reason", EndReason)
+def test_no_advice_is_given_twice(reason):
+    for cause in EXITS:
+        text = told(failed(reason, workerIndexes=[{"index": 0, "lastExit": last_exit(cause, 1)}])).lower()
+        assert text.count("read the workers' logs") <= 1
+        assert text.count("read the coordinator's log") <= 1
+
+
+@pytest.mark.parametrize(
+    ("workers", "stateful", "warns"),
+    [
+        pytest.param({}, 4, True, id="state in the pods"),
+        pytest.param({}, 0, False, id="no state"),
+        pytest.param({"stateClaimTemplate": {}}, 4, False, id="new claims"),
+        pytest.param({"stateClaimName": "a"}, 4, False, id="existing claims"),
+        pytest.param({"sites": [{"name": "a", "indexes": "0-3"}]}, 4, False, id="only sites"),
+        pytest.param({"sites": [{"name": "a", "indexes": "0-2"}]}, 4, True, id="sites and a pod"),
+    ],
+)
+@pytest.mark.parametrize("end", [("Failed", "True", "TaskFailed", ""), ("Complete", "True", "Completed", "2 rounds")])
+def test_it_warns_if_continuing_would_lose_the_client_state(end, workers, stateful, warns):
+    result = {"reason": end[2], "rounds": 2, "workersWithState": stateful}
+    text = told(job(VALID, end, spec={"workers": workers}, checkpointClaim="c", result=result))
+    assert ("workers.stateClaimTemplate" in text.partition("What to do")[0]) is warns
+
+
+def test_a_lost_client_state_is_named_at_the_end():
+    raw = job(VALID, ("Complete", "True", "Completed", "5 rounds"), result={"reason": "Completed", "rounds": 5, "workersLostState": 2})
+    assert "2 workers lost the client state" in told(raw)
+    assert "2 workers lost the client state" in closing_lines(snapshot(raw))[1]
 
 
 def test_no_end_is_explained_that_there_is_not():

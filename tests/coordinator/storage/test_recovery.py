@@ -2,15 +2,20 @@
 
 import json
 import shutil
+from contextlib import closing
 from datetime import timedelta
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StartupError
+from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.storage import event_log
+from fedcore.engine.messages import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
+from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.run_directory import RunMismatchError, read_events, reopen_run
 from fedcore.reporting.run_state import RunState
@@ -134,6 +139,11 @@ def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
     shutil.rmtree(tmp_path / "state-1")
     summary = run(tmp_path, options | {"rounds": 4}).summary
     assert (summary["phase"], summary["workers_lost_state"]) == ("Succeeded", {"worker-1": 2})
+
+    with closing(event_log.EventLog(run_dir := Path(summary["run_dir"]))) as log:
+        ResultWriter(run_dir, log, tmp_path / "message").write(JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0))
+    message = json.loads((tmp_path / "message").read_text())
+    assert (message["workers_lost_state"], message["workers_with_state"]) == (1, len(list(tmp_path.glob("state-*"))))
 
 
 def test_a_run_without_any_checkpoint_does_not_start_over(tmp_path):

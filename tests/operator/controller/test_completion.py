@@ -5,7 +5,7 @@ import pytest
 from fedcore.protocol.reasons import EndReason
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.completion import apply_result
-from fedcore_operator.controller.observation import CoordinatorResult
+from fedcore_operator.controller.observation import CoordinatorResult, _parse_result
 from support.operator_objects import NOW, make_exit, make_job, make_pod, make_poll, observe, running_status
 
 
@@ -47,6 +47,8 @@ def test_a_completed_job():
         "best": None,
         "artifact": "model.safetensors",
         "sha256": "ab",
+        "workers_with_state": 0,
+        "workers_lost_state": 0,
     }
     assert condition(status, "Complete").message == "20 rounds, accuracy 0.9623"
 
@@ -85,3 +87,10 @@ def test_rounds_between_two_reconciles_had_a_quorum(result, met_at, quorum):
 def test_a_job_that_has_spent_its_privacy_budget_is_complete():
     status = after(make_pod(exit=exited(EndReason.PRIVACY_BUDGET_SPENT, rounds=19, message="m")), running_status())
     assert (condition(status, "Complete").reason, status.progress.display) == ("PrivacyBudgetSpent", "19/20")
+
+
+@pytest.mark.parametrize(("reported", "expected"), [(3, 3), (None, 0), (-1, 0), ("3", 0), (10**30, 0)])
+def test_the_result_counts_the_workers_with_a_client_state(reported, expected):
+    report = {"final": True, "reason": "TaskFailed", "workers_with_state": reported, "workers_lost_state": reported}
+    result = after(make_pod(exit=make_exit(1, result=_parse_result(report))), running_status()).result
+    assert (result.workers_with_state, result.workers_lost_state) == (expected, expected)
