@@ -103,5 +103,6 @@ spec:
                   required: [job, reason]
                 x-kubernetes-list-type: atomic
         x-kubernetes-validations:
-        - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
+        - fieldPath: .metadata
+          message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')

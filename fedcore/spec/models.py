@@ -72,6 +72,11 @@ def rule(expression: str, message: str) -> dict[str, str]:
     return {"rule": expression, "message": message}
 
 
+def _root_rule(path: str, expression: str, message: str) -> dict[str, str]:
+    """Return a CEL rule for a whole object. The API server's error starts with ``path``; without one, it would start with "<nil>"."""
+    return {**rule(expression, message), "fieldPath": f".{path}"}
+
+
 def rules(*all_rules: dict[str, str]) -> dict[str, Any]:
     """Return the ``json_schema_extra`` that adds CEL rules to a model or field."""
     return {"x-kubernetes-validations": [*all_rules]}
@@ -1222,7 +1227,8 @@ class Spec(Model):
         return self
 
 
-NAME_RULE = rule(
+NAME_RULE = _root_rule(
+    "metadata",
     f"self.metadata.name.size() <= 45 && self.metadata.name.matches('{_JOB_NAME}')",
     "the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last",
 )
@@ -1256,34 +1262,43 @@ class FederatedJob(Model):
     model_config = ConfigDict(
         json_schema_extra=rules(
             NAME_RULE,
-            *(rule(f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started") for path in _IMMUTABLE),
             *(
-                rule(
+                _root_rule(path, f"{_NOT_STARTED} || ({_unchanged(path)})", f"{path} is immutable once the job has started")
+                for path in _IMMUTABLE
+            ),
+            *(
+                _root_rule(
+                    path,
                     f"{_NOT_STARTED} || {_HAS_ENDED} || ({_unchanged(path)})",
                     f"{path} is immutable once the job has started, until it ends",
                 )
                 for path in _FIXED_WHILE_RUNNING
             ),
-            rule(
+            _root_rule(
+                "spec",
                 f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
                 " || self.spec.workers.replicas == oldSelf.spec.workers.replicas"
                 " && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound",
                 "workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started",
             ),
-            rule(
+            _root_rule(
+                "spec.workers.replicas",
                 f"{_NOT_STARTED} || self.spec.workers.evaluators == 0 || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
                 "workers.replicas is immutable once a job with evaluators has started",
             ),
-            rule(
+            _root_rule(
+                "spec.workers.replicas",
                 f"{_NOT_STARTED} || !has(self.spec.strategy) || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
                 "workers.replicas is immutable once a job with a strategy has started",
             ),
-            rule(
+            _root_rule(
+                "spec.workers.sites",
                 f"{_NOT_STARTED} || has(self.spec.security.secureAggregation.mode)"
                 " || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)",
                 "these sites would turn secure aggregation on or off in a job that has started",
             ),
-            rule(
+            _root_rule(
+                "spec.workers.data",
                 f"{_NOT_STARTED} || ({_NOT_ACCEPTED}) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)",
                 "entries can only be added to spec.workers.data once the job has started, unless the job is not accepted",
             ),

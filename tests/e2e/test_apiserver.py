@@ -165,7 +165,9 @@ def test_what_is_immutable_may_change_until_the_job_starts(fresh, path, value):
     fresh.done("replace", "-f", "-", given=job({path: value}))
     fresh.done("replace", "-f", "-", given=job())
     begun(fresh)
-    assert "is immutable once the job has started" in fresh.refused("replace", "-f", "-", given=job({path: value}))
+    refusal = fresh.refused("replace", "-f", "-", given=job({path: value}))
+    assert "is immutable once the job has started" in refusal
+    assert "<nil>" not in refusal
 
 
 def test_pods_may_be_corrected_after_the_end(fresh):

@@ -145,6 +145,14 @@ def test_every_rule_of_a_model_is_in_the_crd():
             assert f"job.{path}" in dict(FIELDS)
 
 
+def test_each_rule_of_the_whole_job_names_a_field():
+    """Otherwise the API server's error starts with "<nil>"."""
+    for rule in SCHEMA["x-kubernetes-validations"]:
+        assert f"job{rule['fieldPath']}" in dict(walk(SCHEMA))
+    for rule in SITE_SCHEMA["x-kubernetes-validations"]:
+        assert f"job{rule['fieldPath']}" in dict(walk(SITE_SCHEMA))
+
+
 def test_structural_translates_each_rule_of_the_generator():
     class Inner(BaseModel):
         """Inside."""

@@ -1645,63 +1645,93 @@ spec:
             default:
               observedGeneration: 0
         x-kubernetes-validations:
-        - message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
+        - fieldPath: .metadata
+          message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last
           rule: self.metadata.name.size() <= 45 && self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: spec.seed is immutable once the job has started
+        - fieldPath: .spec.seed
+          message: spec.seed is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.seed == oldSelf.spec.seed)'
-        - message: spec.strategy is immutable once the job has started
+        - fieldPath: .spec.strategy
+          message: spec.strategy is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.strategy) == has(oldSelf.spec.strategy) && (!has(self.spec.strategy) || self.spec.strategy == oldSelf.spec.strategy))'
-        - message: spec.workload is immutable once the job has started
+        - fieldPath: .spec.workload
+          message: spec.workload is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.workload == oldSelf.spec.workload)'
-        - message: spec.aggregation is immutable once the job has started
+        - fieldPath: .spec.aggregation
+          message: spec.aggregation is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.aggregation == oldSelf.spec.aggregation)'
-        - message: spec.transport is immutable once the job has started
+        - fieldPath: .spec.transport
+          message: spec.transport is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.transport == oldSelf.spec.transport)'
-        - message: spec.simulation is immutable once the job has started
+        - fieldPath: .spec.simulation
+          message: spec.simulation is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.simulation) == has(oldSelf.spec.simulation) && (!has(self.spec.simulation) || self.spec.simulation == oldSelf.spec.simulation))'
-        - message: spec.privacy is immutable once the job has started
+        - fieldPath: .spec.privacy
+          message: spec.privacy is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.privacy) == has(oldSelf.spec.privacy) && (!has(self.spec.privacy) || self.spec.privacy == oldSelf.spec.privacy))'
-        - message: spec.task.entrypoint is immutable once the job has started
+        - fieldPath: .spec.task.entrypoint
+          message: spec.task.entrypoint is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.entrypoint) == has(oldSelf.spec.task.entrypoint) && (!has(self.spec.task.entrypoint) || self.spec.task.entrypoint == oldSelf.spec.task.entrypoint))'
-        - message: spec.task.script is immutable once the job has started
+        - fieldPath: .spec.task.script
+          message: spec.task.script is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.script) == has(oldSelf.spec.task.script) && (!has(self.spec.task.script) || self.spec.task.script == oldSelf.spec.task.script))'
-        - message: spec.task.parameters is immutable once the job has started
+        - fieldPath: .spec.task.parameters
+          message: spec.task.parameters is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.parameters) == has(oldSelf.spec.task.parameters) && (!has(self.spec.task.parameters) || self.spec.task.parameters == oldSelf.spec.task.parameters))'
-        - message: spec.task.initialWeights is immutable once the job has started
+        - fieldPath: .spec.task.initialWeights
+          message: spec.task.initialWeights is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.initialWeights) == has(oldSelf.spec.task.initialWeights) && (!has(self.spec.task.initialWeights) || self.spec.task.initialWeights == oldSelf.spec.task.initialWeights))'
-        - message: spec.coordinator.checkpoint is immutable once the job has started
+        - fieldPath: .spec.coordinator.checkpoint
+          message: spec.coordinator.checkpoint is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'
-        - message: spec.workers.stateClaimTemplate is immutable once the job has started
+        - fieldPath: .spec.workers.stateClaimTemplate
+          message: spec.workers.stateClaimTemplate is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'
-        - message: spec.workers.stateClaimName is immutable once the job has started
+        - fieldPath: .spec.workers.stateClaimName
+          message: spec.workers.stateClaimName is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimName) == has(oldSelf.spec.workers.stateClaimName) && (!has(self.spec.workers.stateClaimName) || self.spec.workers.stateClaimName == oldSelf.spec.workers.stateClaimName))'
-        - message: spec.security is immutable once the job has started
+        - fieldPath: .spec.security
+          message: spec.security is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (self.spec.security == oldSelf.spec.security)'
-        - message: spec.workers.evaluators is immutable once the job has started
+        - fieldPath: .spec.workers.evaluators
+          message: spec.workers.evaluators is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.evaluators) == has(oldSelf.spec.workers.evaluators) && (!has(self.spec.workers.evaluators) || self.spec.workers.evaluators == oldSelf.spec.workers.evaluators))'
-        - message: spec.evaluation.metric is immutable once the job has started
+        - fieldPath: .spec.evaluation.metric
+          message: spec.evaluation.metric is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.metric) == has(oldSelf.spec.evaluation.metric) && (!has(self.spec.evaluation.metric) || self.spec.evaluation.metric == oldSelf.spec.evaluation.metric))'
-        - message: spec.evaluation.mode is immutable once the job has started
+        - fieldPath: .spec.evaluation.mode
+          message: spec.evaluation.mode is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.mode) == has(oldSelf.spec.evaluation.mode) && (!has(self.spec.evaluation.mode) || self.spec.evaluation.mode == oldSelf.spec.evaluation.mode))'
-        - message: spec.evaluation.baselines is immutable once the job has started
+        - fieldPath: .spec.evaluation.baselines
+          message: spec.evaluation.baselines is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.baselines) == has(oldSelf.spec.evaluation.baselines) && (!has(self.spec.evaluation.baselines) || self.spec.evaluation.baselines == oldSelf.spec.evaluation.baselines))'
-        - message: spec.profile is immutable once the job has started, until it ends
+        - fieldPath: .spec.profile
+          message: spec.profile is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.profile) == has(oldSelf.spec.profile) && (!has(self.spec.profile) || self.spec.profile == oldSelf.spec.profile))'
-        - message: spec.project is immutable once the job has started, until it ends
+        - fieldPath: .spec.project
+          message: spec.project is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
-        - message: spec.coordinator is immutable once the job has started, until it ends
+        - fieldPath: .spec.coordinator
+          message: spec.coordinator is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (self.spec.coordinator == oldSelf.spec.coordinator)'
-        - message: spec.workers.image is immutable once the job has started, until it ends
+        - fieldPath: .spec.workers.image
+          message: spec.workers.image is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
-        - message: spec.workers.template is immutable once the job has started, until it ends
+        - fieldPath: .spec.workers.template
+          message: spec.workers.template is immutable once the job has started, until it ends
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
-        - message: workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started
+        - fieldPath: .spec
+          message: workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started
           rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && !(has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''required'' : size(self.spec.workers.sites) > 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound'
-        - message: workers.replicas is immutable once a job with evaluators has started
+        - fieldPath: .spec.workers.replicas
+          message: workers.replicas is immutable once a job with evaluators has started
           rule: '!has(oldSelf.?status.startTime) || self.spec.workers.evaluators == 0 || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
-        - message: workers.replicas is immutable once a job with a strategy has started
+        - fieldPath: .spec.workers.replicas
+          message: workers.replicas is immutable once a job with a strategy has started
           rule: '!has(oldSelf.?status.startTime) || !has(self.spec.strategy) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
-        - message: these sites would turn secure aggregation on or off in a job that has started
+        - fieldPath: .spec.workers.sites
+          message: these sites would turn secure aggregation on or off in a job that has started
           rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
-        - message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
+        - fieldPath: .spec.workers.data
+          message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
           rule: '!has(oldSelf.?status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
