@@ -22,7 +22,7 @@ _TREE, _ORIGINAL = "tree", "original"
 _DTYPES = {dtype.numpy for code, dtype in DTYPES.items() if code != "BF16"}
 
 
-class Snapshot:
+class StateSnapshot:
     """A state as it was before ``request``, which may modify it. Arrays are not copied, so a change to one can only be detected."""
 
     def __init__(self, state: Any) -> None:
@@ -35,7 +35,7 @@ class Snapshot:
         return _checksum(state) == self._checksum
 
 
-def encode_state(state: Any, model: Weights, snapshot: Snapshot | None = None) -> WeightsFile:
+def encode_state(state: Any, model: Weights, snapshot: StateSnapshot | None = None) -> WeightsFile:
     """Return the file of a state. Arrays of any shape and dtype that are in ``model``, which is stored anyway, are only referred to.
 
     If the state differs from ``snapshot``, that is stored too, for `decode_original_state`.
@@ -70,7 +70,13 @@ def decode_state(file: WeightsFile, model: Weights) -> Any:
 
 
 def decode_original_state(file: WeightsFile, model: Weights) -> Any:
-    """Like `decode_state`, but return the state as it was before ``request``, or raise `StrategyError` if that is lost."""
+    """Return the state as it was before ``request``. Its arrays have the stored shapes and dtypes, as with `decode_state`.
+
+    Raises
+    ------
+    StrategyError
+        ``request`` has modified the state in place.
+    """
     arrays = file.tensors()
     tree = json.loads(arrays.get(_ORIGINAL, arrays[_TREE]).tobytes())
     if tree is None:

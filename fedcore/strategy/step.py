@@ -31,7 +31,7 @@ from fedcore.protocol.messages import MAX_METRICS
 from fedcore.protocol.strategy import FILE_NAME, RoundNotes, StepOrder
 from fedcore.strategy.errors import StrategyMistakeError
 from fedcore.strategy.library import Chain
-from fedcore.strategy.state import Snapshot, decode_original_state, decode_state, encode_state
+from fedcore.strategy.state import StateSnapshot, decode_original_state, decode_state, encode_state
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
 from fedcore.tasks.seeds import SeedSecret, seeded
 
@@ -129,7 +129,7 @@ def _take_step(
     if order.round >= order.rounds and not isinstance(state, Done):
         state = strategy.finish(state) or state
     is_done = isinstance(state, Done)
-    snapshot = None if is_done else Snapshot(state)
+    snapshot = None if is_done else StateSnapshot(state)
     request = Request(weights=state.weights, evaluate=state.evaluate) if is_done else strategy.request(state, order.round + 1)
     try:
         weights, notes, file = _encode_request(request, order, version, spare, needs_each_reply=strategy.needs_each_reply, is_done=is_done)
