@@ -218,6 +218,8 @@ class RunState:
                 pass
 
     def _count_restarts(self, event: Event) -> None:
+        if self.finished is not None:  # later coordinators only deliver the model
+            return
         if (starts := event.resume - (0 if self.last is None else self.last.resume)) > 0:
             self.coordinator_restarts += starts - self._is_coordinator_stopped
             self._is_coordinator_stopped = False
