@@ -31,6 +31,7 @@ AGAIN = {"indexes": "0", "claimName": "another", "mountPath": "/data"}
 @pytest.fixture(scope="module")
 def place(apiserver, tmp_path_factory):
     with apiserver.namespace() as namespace, site(apiserver, tmp_path_factory.mktemp("operator"), namespace) as place:
+        apiserver.kubectl("delete", "fj", "--all", "--all-namespaces")  # other modules delete their namespaces without waiting
         yield place
 
 

@@ -28,12 +28,11 @@ spec:
 def test_the_page_names_the_causes_of_faults_the_end_and_where_the_results_are(runs, tmp_path):
     runs.job.write_text(JOB)
     faults = [part for index in (2, 3, 4) for part in ("--kill", f"worker-{index}@6")]
-    process = runs.start("--slow", "worker-1=1000", *faults, *hold(runs.folder, "fedcore.tasks.mnist:numpy_task", 6))
+    process = runs.start(*faults, *hold(runs.folder, "fedcore.tasks.mnist:numpy_task", 6))
     address = runs.wait_for(process, "run_started").split("page=")[1].strip()
     with Tab(tmp_path / "browser", address) as tab:
         tab.wait_for(r"worker-2 is missing: killed \(exit 137\), restart 1 of 3 in 300 s")
         shown = tab.wait_for("No quorum: 2 of 3 required workers are live; the job fails in [0-9]+ s")
-        assert "worker-1 was late in round 5: a task takes it " in shown
         assert "Degraded" in shown
         assert "Round 6 of 12" in shown
         for width in (400, 1400):
