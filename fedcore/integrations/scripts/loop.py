@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from multiprocessing.connection import Connection
 
+    from fedcore.tasks.torch.sharing import Share
+
 _REPORT_SECONDS = 0.1
 _SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args, and pass the DataLoader to fedcore.epochs"
 
@@ -53,7 +55,12 @@ def current_job() -> ScriptJob | None:
 
 
 def epochs(
-    count: int, model: Any, *objects: Any, samples: int | None = None, evaluate: Callable[[], Mapping[str, Any] | Evaluated] | None = None
+    count: int,
+    model: Any,
+    *objects: Any,
+    samples: int | None = None,
+    evaluate: Callable[[], Mapping[str, Any] | Evaluated] | None = None,
+    share: Share | None = None,
 ) -> Iterator[int]:
     """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
 
@@ -75,6 +82,9 @@ def epochs(
     evaluate : callable () -> mapping or Evaluated, optional
         Evaluates the model, which then holds the global weights. A mapping has the number of validation samples as ``"samples"``, and
         metrics by name. It is called only in a job.
+    share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
+        Which tensors of a PyTorch model are sent, as in `fedcore.tasks.TorchTask`. Of the others, the frozen ones must not change, and
+        the rest is personal. By default, ``"trainable"`` for a model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
 
     Yields
     ------
@@ -115,7 +125,7 @@ def epochs(
         shared = is_torch(loader.sampler, "DistributedSampler", "torch.utils.data")
         samples = len(loader.dataset) if shared else loader_samples(loader)
     pace = EpochLimiter(loader, schedulers)
-    loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, partial_epochs=loader is not None)
+    loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, share=share, partial_epochs=loader is not None)
     for passes in loop:
         if scheduled and pace.whole_epochs >= count:  # the job was extended, or partial epochs were rounded up
             raise TaskSetupError(f"the job goes on after the {count} epochs of the learning rate schedule; {_SCHEDULE_ADVICE}")
@@ -154,14 +164,20 @@ class Loop:
     """
 
     def __init__(
-        self, model: Any, *objects: Any, samples: int | None = None, evaluate: Callable[[], Any] | None = None, partial_epochs: bool = True
+        self,
+        model: Any,
+        *objects: Any,
+        samples: int | None = None,
+        evaluate: Callable[[], Any] | None = None,
+        share: Share | None = None,
+        partial_epochs: bool = True,
     ) -> None:
         assert _process.job is not None
         assert _process.connection is not None
         if _process.loop is not None:
             raise TaskSetupError("a script can have only one federated training")
         self._connection, self._compares = _process.connection, _process.job.processes > 1
-        self._index, self._model = _process.job.index, wrap_model(model)
+        self._index, self._model = _process.job.index, wrap_model(model, share, objects)
         self._state = ClientState([self, self._model, *objects])
         self._samples, self._evaluate, self._partial_epochs = samples, evaluate, partial_epochs
         self._logged: defaultdict[str, list[float]] = defaultdict(list)

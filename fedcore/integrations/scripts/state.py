@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from fedcore.tasks.task import Weights
+    from fedcore.tasks.torch.sharing import Share
 
 
 def is_torch(value: object, name: str, module: str = "torch") -> bool:
@@ -75,12 +76,14 @@ class ScriptModel:
         """Restore what `state_dict` has returned."""
 
 
-def wrap_model(model: Any) -> ScriptModel:
+def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> ScriptModel:
     """Return the `ScriptModel` of what a script has passed as its model, or raise `TaskSetupError`."""
     if is_torch(model, "Module", "torch.nn"):
         from fedcore.integrations.scripts.torch_model import TorchModel
 
-        return TorchModel(model)
+        return TorchModel(model, share, objects)
+    if share not in (None, "all"):
+        raise TaskSetupError("share needs a PyTorch model; all arrays of other models are sent")
     if isinstance(model, MutableMapping) or hasattr(model, "load_state_dict"):
         return ScriptModel(model)
     raise TaskSetupError(f"the model must be a torch.nn.Module or a dict of numpy arrays, not {type(model).__name__}")

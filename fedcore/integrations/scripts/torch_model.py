@@ -10,27 +10,25 @@ from torch import nn
 
 from fedcore.integrations.scripts.state import ScriptModel
 from fedcore.tasks.torch.precision import half_precision_parameters
-from fedcore.tasks.torch.state import from_state, hash_tensors, to_state
+from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
+from fedcore.tasks.torch.state import from_state, named_tensors, tensor_roles, to_array, to_state
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from contextlib import AbstractContextManager
 
     from fedcore.tasks.task import Weights
 
 
 class TorchModel(ScriptModel):
-    """Sends the whole ``state_dict`` of a module, or the trained parameters of a PEFT model."""
+    """Sends the tensors of a module that ``share`` selects. ``objects`` are the others that the script has passed to its loop."""
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         module = self._module = _unwrap(module)
-        tensors = module.state_dict(keep_vars=True)
-        self._is_partial = hasattr(module, "peft_config")
-        self._sent = [name for name, tensor in tensors.items() if not self._is_partial or tensor.requires_grad]
-        unsent = {name: tensors[name] for name in sorted(tensors.keys() - set(self._sent))}
-        frozen = {name: tensor for name, tensor in unsent.items() if isinstance(tensor, nn.Parameter)}
-        self._buffers = [name for name in unsent if name not in frozen]
-        self.fingerprint = hash_tensors(frozen) if frozen else ""
-        self.roles = dict(from_state(module, self._sent).roles)  # type: ignore[attr-defined]  # see `from_state`
+        self._sharing = TensorSharing(module, default_share(module) if share is None else share, frozen_parts_train=True)
+        self._frozen = FrozenTensors(module, self._sharing.frozen)
+        self.fingerprint = self._frozen.fingerprint
+        self.roles = _roles(module, self._sharing.sent, objects)
         if half := half_precision_parameters(module):
             warnings.warn(
                 f"{len(half)} trained parameters, such as {next(iter(half))}, are stored in half precision, which rounds small steps "
@@ -39,12 +37,20 @@ class TorchModel(ScriptModel):
             )
 
     def weights(self) -> Weights:
-        """Return copies of the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32."""
-        return dict(from_state(self._module, self._sent))
+        """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32. They may share the module's memory.
+
+        Raises
+        ------
+        TaskSetupError
+            A frozen tensor has changed, so these tensors no longer describe the model.
+        """
+        self._frozen.check()
+        tensors = named_tensors(self._module)
+        return {name: to_array(tensors[name]) for name in self._sharing.sent}
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module, and drop its gradients."""
-        to_state(self._module, weights, partial=self._is_partial)
+        self._sharing.load(weights, {})
         self._module.zero_grad(set_to_none=True)
 
     def evaluating(self) -> AbstractContextManager[object]:
@@ -53,15 +59,30 @@ class TorchModel(ScriptModel):
         return torch.no_grad()
 
     def state_dict(self) -> object:
-        """Return the mode of each submodule, and the buffers that are not sent."""
-        return [part.training for part in self._module.modules()], dict(from_state(self._module, self._buffers))
+        """Return the mode of each submodule, which parameters require gradients, and the personal tensors."""
+        return {
+            "training": [part.training for part in self._module.modules()],
+            "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
+            "personal": dict(from_state(self._module, self._sharing.personal)),
+        }
 
     def load_state_dict(self, state: Any) -> None:
         """Restore what `state_dict` has returned."""
-        modes, buffers = state
-        for part, training in zip(self._module.modules(), modes, strict=True):
+        for part, training in zip(self._module.modules(), state["training"], strict=True):
             part.training = training
-        to_state(self._module, buffers, partial=True)
+        for parameter, requires_grad in zip(self._module.parameters(), state["requires_grad"], strict=True):
+            parameter.requires_grad = requires_grad
+        if state["personal"]:
+            to_state(self._module, state["personal"], partial=True)
+
+
+def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> dict[str, str]:
+    """Return the roles of the tensors that are sent. A frozen parameter that an optimizer holds counts as trained: it may be unfrozen."""
+    trained = {id(parameter) for one in objects for group in getattr(one, "param_groups", ()) for parameter in group["params"]}
+    if not any(parameter.requires_grad for parameter in module.parameters()):  # they are updated by hand
+        trained = {id(parameter) for parameter in module.parameters()}
+    tensors = named_tensors(module)
+    return tensor_roles({name: tensors[name] for name in sent if id(tensors[name]) not in trained})
 
 
 def _unwrap(module: nn.Module) -> nn.Module:

@@ -1,5 +1,6 @@
 """`TorchTask` and `PrivateTorchTask`, which turn a PyTorch module into a task. Users import them from `fedcore.tasks`.
 
-Read `task` first. `data` loads its batches, `state` converts between weights and modules, `precision` keeps float32 master weights, and
-`metrics` evaluates. `private_task` trains with DP-SGD, using `private_gradients`, `ghost_clipping` and `indexing`.
+Read `task` first. `data` loads its batches, `state` converts between weights and modules, `sharing` decides which tensors are sent,
+`precision` keeps float32 master weights, and `metrics` evaluates. `private_task` trains with DP-SGD, using `private_gradients`,
+`ghost_clipping` and `indexing`.
 """

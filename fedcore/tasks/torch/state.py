@@ -137,27 +137,17 @@ def for_training(module: nn.Module) -> nn.Module:
     """Put a module into training mode, but not its frozen parts: a BatchNorm would keep updating its statistics."""
     module.train()
     if not all(parameter.requires_grad for parameter in module.parameters()):
-        for part in _frozen_modules(module).values():
+        for part in frozen_modules(module).values():
             part.eval()
     return module
 
 
-def frozen_names(module: nn.Module) -> set[str]:
-    """Return the names of frozen parameters, and of the buffers of parts that are frozen."""
-    parts = tuple(_frozen_modules(module))
-    return {
-        name
-        for name, value in named_tensors(module).items()
-        if (isinstance(value, nn.Parameter) and not value.requires_grad) or (parts and name.startswith(parts))
-    }
-
-
-def _frozen_modules(module: nn.Module, name: str = "") -> dict[str, nn.Module]:
+def frozen_modules(module: nn.Module, name: str = "") -> dict[str, nn.Module]:
     """Return the largest parts of a module whose parameters are all frozen, by name prefix."""
     parameters = list(module.parameters())
     if parameters and not any(parameter.requires_grad for parameter in parameters):
         return {name: module}
-    parts = (_frozen_modules(child, f"{name}{child_name}.") for child_name, child in module.named_children())
+    parts = (frozen_modules(child, f"{name}{child_name}.") for child_name, child in module.named_children())
     return {key: value for part in parts for key, value in part.items()}
 
 

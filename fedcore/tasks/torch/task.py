@@ -11,9 +11,8 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
-from fnmatch import fnmatchcase
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -29,17 +28,8 @@ from fedcore.tasks.task import Evaluated, Trained, Weights, Work, current_contex
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
 from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
 from fedcore.tasks.torch.precision import MasterWeights
-from fedcore.tasks.torch.state import (
-    for_training,
-    from_state,
-    frozen_names,
-    hash_tensors,
-    list_names,
-    named_tensors,
-    tensor_roles,
-    to_array,
-    to_state,
-)
+from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing
+from fedcore.tasks.torch.state import for_training, from_state, list_names, named_tensors, tensor_roles, to_array
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -47,7 +37,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-Share: TypeAlias = "str | Sequence[str] | Callable[[str, Tensor], bool]"
 _PERSONAL, _PERSONAL_FILE = "personal/", "personal.pt"
 _OPTIMIZER = "optimizer/"
 
@@ -121,10 +110,10 @@ class TorchTask:
         (input, ..., target) the output is ``module(input, ...)``; for a mapping it is ``module(**batch)``, and the target is the mapping;
         for a single tensor, the tensor is input and target.
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool
-        Which tensors of the module's ``state_dict`` are sent and averaged: all; the parameters that are trained, as for adapters on a
-        frozen model; or those whose name matches a pattern, such as ``"encoder.*"``. The others stay with the worker. Frozen ones must be
-        the same on all workers, which is checked; the rest is personal, kept in ``context.state``, and exported to ``personal.pt`` in
-        ``context.state_dir``.
+        Which tensors of the module's ``state_dict`` are sent and averaged: all; all that training changes, which are the trainable
+        parameters and the buffers outside frozen parts, as for adapters on a frozen model; or those whose name matches a pattern, such as
+        ``"encoder.*"``. The others stay with the worker. Frozen ones must be the same on all workers and must not change, which is checked;
+        the rest is personal, kept in ``context.state``, and exported to ``personal.pt`` in ``context.state_dir``.
     schedule : callable (rounds) -> float, or None
         Learning rate multiplier as a function of completed rounds, which is fractional within a round: ``lambda rounds: 0.98**rounds``.
     keep_optimizer_state : bool
@@ -223,6 +212,9 @@ class TorchTask:
         self._metrics = BatchMetrics(metrics, self._loss)
         self._loader_workers = loader_workers
         self._module: nn.Module | None = None
+        self._sharing: TensorSharing
+        self._frozen: FrozenTensors
+        """This and the sharing are set when the module is created."""
         self._module_is_used = False
         self._roles: dict[str, str] = {}
         self.trained_ahead: TrainedAhead | None = None
@@ -247,9 +239,8 @@ class TorchTask:
         """Return a hash of the frozen tensors that are not shared; an empty string if there are none."""
         if self._share == "all":
             return ""
-        module = self._own_module()
-        left = frozen_names(module) - set(self._shared(module))
-        return hash_tensors({name: value for name, value in named_tensors(module).items() if name in left}) if left else ""
+        self._own_module()
+        return self._frozen.fingerprint
 
     def initial_weights(self, seed: int) -> Weights:
         """Create a new module, and return its shared tensors.
@@ -270,7 +261,7 @@ class TorchTask:
             ``share`` selects no tensor, or the module has extra state that is not a tensor.
         """
         module = self._new_module(seed)
-        tensors, shared = named_tensors(module), self._shared(module)
+        tensors, shared = named_tensors(module), TensorSharing(module, self._share).sent
         self._roles = tensor_roles({name: tensors[name] for name in shared})
         return {name: to_array(tensors[name]) for name in shared}
 
@@ -302,7 +293,7 @@ class TorchTask:
         Raises
         ------
         TaskSetupError
-            ``weights`` does not match the module's shared tensors.
+            ``weights`` does not match the module's shared tensors, or training has changed a frozen tensor that is not shared.
         """
         if not self._in_worker:  # a worker does not use the given arrays again, and may not have the memory for a second model
             weights = {name: array.copy() for name, array in weights.items()}
@@ -313,6 +304,7 @@ class TorchTask:
             return Trained(weights, self.samples(), ahead.loss)
         with self._loaded(weights) as module:
             trained = self._train(for_training(module), weights, work)
+            self._frozen.check()
             if self._context is not None and self._initial_personal:
                 self._context.state.update({_PERSONAL + name: value for name, value in from_state(module, self._initial_personal).items()})
             return trained
@@ -333,7 +325,7 @@ class TorchTask:
             clip_norm=self._clip_norm,
             proximal_mu=self._mu,
             device=self._device,
-            shared=None if self._share == "all" else tuple(self._shared(self._own_module())),
+            shared=None if self._share == "all" else self._sent_names(),
             personal=self._personal(),
             samples=len(data),
             data_bytes=data.nbytes if isinstance(data, TensorColumns) and self._collate is None else None,
@@ -434,16 +426,16 @@ class TorchTask:
     def _own_module(self) -> nn.Module:
         """Return this worker's module, which is created when it is first needed."""
         if self._module is None:
-            module = self._module = self._new_module(self._seed).to(self._device)
+            module = self._new_module(self._seed).to(self._device)
+            self._sharing = TensorSharing(module, self._share)
             if self._context is not None and self._share != "all":
                 if (exported := self._context.state_dir / _PERSONAL_FILE).exists():  # of an earlier job
                     module.load_state_dict(torch.load(exported, map_location=self._device, weights_only=True), strict=False)
-                tensors = named_tensors(module)
-                shared, frozen = {id(tensors[name]) for name in self._shared(module)}, frozen_names(module)
-                personal = [name for name, tensor in tensors.items() if id(tensor) not in shared and name not in frozen]
+                personal = self._sharing.personal
                 self._initial_personal = from_state(module, personal)
                 if personal and self._context.evaluate_only and not exported.exists():
                     log_event("personal_untrained", at="warning", tensors=list_names(personal), missing=str(exported))
+            self._module, self._frozen = module, FrozenTensors(module, self._sharing.frozen)
         return self._module
 
     def _unused_module(self) -> nn.Module:
@@ -468,38 +460,20 @@ class TorchTask:
         """
         module, self._module_is_used = self._own_module(), True
         tensors = named_tensors(module)
-        if self._share != "all":
-            shared = self._shared(module)
-            given = {id(tensors[name]) for name in weights if name in tensors}
-            missing, other = {name for name in shared if id(tensors[name]) not in given}, weights.keys() - set(shared)
-            if missing or other:
-                raise TaskSetupError(
-                    f"share={self._share!r} does not fit the given weights; missing: {list_names(missing)}; not shared: {list_names(other)}"
-                )
         bound = [(tensors[name], array) for name, array in weights.items() if isinstance(tensors.get(name), nn.Parameter)]
         bound = [(tensor, array) for tensor, array in bound if tensor.device.type == "cpu" and tensor.shape == array.shape]
         for tensor, array in bound:
             tensor.data = torch.from_numpy(array if array.flags.carray else array.copy()).to(tensor.dtype)
         try:
-            to_state(module, {**self._personal(), **weights}, partial=self._share != "all")
+            self._sharing.load(weights, self._personal())
             yield module
         finally:
             for tensor, _ in bound:
                 tensor.data = _placeholder(tensor.dtype, tensor.shape)
 
-    def _shared(self, module: nn.Module) -> list[str]:
-        """Return the names of the tensors that are sent."""
-        tensors, share = named_tensors(module), self._share
-        if callable(share):
-            names = [name for name, value in tensors.items() if share(name, value)]
-        elif share == "all" or share == "trainable":  # noqa: PLR1714 - may be a list
-            names = [name for name, value in tensors.items() if share == "all" or value.requires_grad]
-        else:
-            patterns = [share] if isinstance(share, str) else share
-            names = [name for name in tensors if any(fnmatchcase(name, pattern) for pattern in patterns)]
-        if not names:
-            raise TaskSetupError(f"share={share!r} fits none of the module's tensors: {list_names(tensors)}")
-        return names
+    def _sent_names(self) -> tuple[str, ...]:
+        self._own_module()
+        return tuple(self._sharing.sent)
 
     def _personal(self) -> Weights:
         """Return the tensors that are neither shared nor frozen, as of the last update that counted."""

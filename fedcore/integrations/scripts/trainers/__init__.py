@@ -5,15 +5,18 @@ Read `training` first, which has what the frameworks share. Each of the other mo
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from fedcore.integrations.scripts.loop import current_job
 from fedcore.integrations.scripts.trainers.training import ONE_PROCESS, refuse
 
+if TYPE_CHECKING:
+    from fedcore.tasks.torch.sharing import Share
+
 _T = TypeVar("_T")
 
 
-def federate(trainer: _T) -> _T:
+def federate(trainer: _T, *, share: Share | None = None) -> _T:
     """Let the next ``train()`` or ``fit()`` of a trainer take part in the job that runs this script. Without a job, do nothing.
 
     The call then lasts for the whole job, whatever number of epochs the script asks for. Between rounds, the global model is loaded and
@@ -24,6 +27,8 @@ def federate(trainer: _T) -> _T:
     ----------
     trainer : transformers.Trainer, lightning.Trainer or keras.Model
         The object whose ``train()`` or ``fit()`` the script calls next.
+    share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
+        Which tensors of a PyTorch model are sent; see `fedcore.epochs`. Of a Keras model, all weights are sent.
 
     Returns
     -------
@@ -48,13 +53,14 @@ def federate(trainer: _T) -> _T:
     if package == "transformers":
         from fedcore.integrations.scripts.trainers import transformers
 
-        transformers.federate(trainer)
+        transformers.federate(trainer, share)
     elif package == "keras":
         from fedcore.integrations.scripts.trainers import keras
 
+        refuse(share not in (None, "all"), "share", "all weights of a Keras model are sent; remove it")
         keras.federate(trainer)
     else:
         from fedcore.integrations.scripts.trainers import lightning
 
-        lightning.federate(trainer, "lightning.pytorch" if package == "lightning" else package)
+        lightning.federate(trainer, "lightning.pytorch" if package == "lightning" else package, share)
     return trainer

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import re
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import torch
@@ -16,6 +16,9 @@ import torch
 from fedcore.integrations.scripts.state import loader_samples
 from fedcore.integrations.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, own_folder, refuse, require
 from fedcore.tasks import Evaluated
+
+if TYPE_CHECKING:
+    from fedcore.tasks.torch.sharing import Share
 
 _OWN_MODEL = "it would replace the global model with a local one; remove it"
 _REFUSED = {
@@ -30,7 +33,7 @@ _REFUSED = {
 }
 
 
-def federate(trainer: Any, package: str) -> None:
+def federate(trainer: Any, package: str, share: Share | None) -> None:
     """Make ``trainer.fit()`` take part in the job. ``package`` is ``lightning.pytorch`` or ``pytorch_lightning``."""
     require("lightning", trainer.fit_loop, "on_iteration_done", "_data_fetcher", "_combined_loader")
     callbacks = import_module(f"{package}.callbacks")
@@ -42,14 +45,14 @@ def federate(trainer: Any, package: str) -> None:
         for attribute in ("_root_dir", "_save_dir"):
             if getattr(logger, attribute, None):
                 setattr(logger, attribute, own_folder(getattr(logger, attribute)))
-    trainer.fit_loop.run = _LightningEpochs(trainer, callbacks).run
+    trainer.fit_loop.run = _LightningEpochs(trainer, callbacks, share).run
 
 
 class _LightningEpochs:
     """Runs the epochs of the job in place of the trainer's fit loop."""
 
-    def __init__(self, trainer: Any, callbacks: Any) -> None:
-        self._trainer, self._callbacks = trainer, callbacks
+    def __init__(self, trainer: Any, callbacks: Any, share: Share | None) -> None:
+        self._trainer, self._callbacks, self._share = trainer, callbacks, share
         self._loss: Any = 0.0
         self._losses = 0
 
@@ -63,6 +66,7 @@ class _LightningEpochs:
         self._training = Training(
             trainer.lightning_module,
             self._kept(),
+            share=self._share,
             loaders=loaders,
             samples=sum(map(loader_samples, loaders)),
             steps_per_epoch=math.ceil(batches / trainer.accumulate_grad_batches),

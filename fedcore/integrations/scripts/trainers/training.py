@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from fedcore.tasks import Evaluated
+    from fedcore.tasks.torch.sharing import Share
 
 EARLY_STOPPING = "one worker cannot end a job; remove it, and use spec.evaluation.patience"
 RESUMING = "a job keeps the state of its workers itself; remove it, and use spec.task.initialWeights to start from a model"
@@ -65,6 +66,8 @@ class Training:
     evaluate : callable () -> Evaluated, or None
     loaders : sequence of DataLoader
         Their generators become client state.
+    share : Share or None
+        Which tensors of a PyTorch model are sent.
 
     Raises
     ------
@@ -82,13 +85,14 @@ class Training:
         schedule: tuple[str, float] | None,
         evaluate: Callable[[], Evaluated] | None,
         loaders: Sequence[Any] = (),
+        share: Share | None = None,
     ) -> None:
         self._steps_per_epoch, self._schedule = steps_per_epoch, schedule
         self._done = EpochCounter()
         self.steps = 0
         """Number of steps in the current epoch."""
         self._check_schedule(job_epochs())
-        self._loop = Loop(model, *kept, *loaders, self._done, samples=samples, evaluate=evaluate)
+        self._loop = Loop(model, *kept, *loaders, self._done, samples=samples, evaluate=evaluate, share=share)
 
     def __iter__(self) -> Iterator[int]:
         for epoch in self._loop:

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from transformers import EarlyStoppingCallback, TrainerCallback
@@ -25,10 +25,13 @@ from fedcore.integrations.scripts.trainers.training import (
 from fedcore.metrics import ratio
 from fedcore.tasks import Evaluated
 
+if TYPE_CHECKING:
+    from fedcore.tasks.torch.sharing import Share
+
 _TIMINGS = ("runtime", "samples_per_second", "steps_per_second", "model_preparation_time")
 
 
-def federate(trainer: Any) -> None:
+def federate(trainer: Any, share: Share | None) -> None:
     """Make ``trainer.train()`` take part in the job."""
     require("transformers", trainer, "_run_epoch", "_loss_shifts_labels")
     trainer.args.output_dir = own_folder(trainer.args.output_dir)
@@ -41,7 +44,7 @@ def federate(trainer: Any) -> None:
             trainer.args.num_train_epochs = job_epochs()  # the schedule that the Trainer creates then spans the job
         constant = trainer.lr_scheduler is None and trainer.args.lr_scheduler_type in ("constant", "constant_with_warmup")
         schedule = None if constant else ("num_train_epochs", own_epochs if trainer.lr_scheduler else job_epochs())
-        epochs = _TransformersEpochs(trainer, schedule)
+        epochs = _TransformersEpochs(trainer, schedule, share)
         trainer.add_callback(epochs)
         with patch.object(trainer, "_run_epoch", epochs.run), patch.object(trainer, "training_step", epochs.training_step):
             result = train(None, *args, **kwargs)
@@ -67,8 +70,8 @@ def _check(trainer: Any, checkpoint: Any) -> None:
 class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformers is not installed for the type checker
     """Runs all epochs of the job in place of the Trainer's first one."""
 
-    def __init__(self, trainer: Any, schedule: tuple[str, float] | None) -> None:
-        self._trainer, self._schedule = trainer, schedule
+    def __init__(self, trainer: Any, schedule: tuple[str, float] | None, share: Share | None) -> None:
+        self._trainer, self._schedule, self._share = trainer, schedule, share
         self._run_epoch, self._training_step = trainer._run_epoch, trainer.training_step
         self._loss: Any = 0.0
         self._steps = 0
@@ -79,6 +82,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         self._training = Training(
             trainer.model,
             [part for part in kept if part is not None],
+            share=self._share,
             samples=trainer.num_examples(arguments["train_dataloader"]),
             steps_per_epoch=arguments["num_update_steps_per_epoch"],
             schedule=self._schedule,
