@@ -35,3 +35,5 @@ class Abilities:
     samples_unknown: bool = False
     """See `fedcore.protocol.messages.Hello.samples_unknown`."""
     eval_samples_unknown: bool = False
+    whole_epochs: bool = False
+    """See `fedcore.protocol.messages.Hello.whole_epochs`."""

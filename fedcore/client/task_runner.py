@@ -23,7 +23,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.strategy import DECLINED
-from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TaskSetupError, describe_error
+from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import seeded
@@ -142,6 +142,7 @@ class TaskRunner:
             private=welcome.privacy is not None,
             samples_unknown=counts[0] is None,
             eval_samples_unknown=counts[1] is None,
+            whole_epochs=getattr(self._task, "whole_epochs", False) is True,
         )
 
     @property
@@ -303,7 +304,8 @@ class TaskRunner:
             ) from error
         except TaskSetupError as error:
             log_failure("task_failed", error, doing=action)
-            raise WorkerExitError(ExitStatus(ExitReason.CRASHED, f"{action} failed: {error.message}", detail=error.detail)) from error
+            reason = ExitReason.INVALID if isinstance(error, TaskRefusedError) else ExitReason.CRASHED
+            raise WorkerExitError(ExitStatus(reason, f"{action} failed: {error.message}", detail=error.detail)) from error
         except BaseException as error:
             log_failure("task_failed", error, doing=action)
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, f"{action} failed: {describe_error(error)}", detail=str(error))) from error

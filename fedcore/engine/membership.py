@@ -52,6 +52,7 @@ class Worker:
     trains: bool = True
     samples_unknown: bool = False
     eval_samples_unknown: bool = False
+    whole_epochs: bool = False
 
     @property
     def preparing(self) -> bool:
@@ -192,6 +193,7 @@ class Members:
             trains=trains,
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
+            whole_epochs=hello.whole_epochs,
         )
         self._by_index[index] = self._by_session[session] = worker
         if seen is not None and before != hello.name:

@@ -109,7 +109,7 @@ class TrainingRounds:
         return wl.cohort(self._plan.workload, [self.paces[index] for index in indexes if index in self.paces])
 
     def _join(self, worker: Worker, cohort: wl.Cohort, *, waited_for: bool) -> Participant:
-        epochs = wl.assign(self._plan.workload, self.paces.get(worker.index, wl.Pace()), cohort)
+        epochs = wl.assign(self._plan.workload, self.paces.get(worker.index, wl.Pace()), cohort, whole=worker.whole_epochs)
         participant = self._round.participants[worker.index] = Participant(epochs, waited_for)
         return participant
 

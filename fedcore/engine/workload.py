@@ -4,6 +4,8 @@
 - ``aimd``: fewer epochs after a late update, more after a timely one. This is additive increase, multiplicative decrease (Chiu and Jain,
   Computer Networks and ISDN Systems 17, 1989), with lateness as the congestion signal.
 - ``deadline``: measures each worker's pace, and gives it as many epochs as it can complete by the time that most workers finish.
+
+A worker that can train only whole epochs gets the policy's number rounded down, and at least one.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ MIN_DONE = 0.01
 
 _INCREMENT_EPOCHS = 0.25
 """Epochs that ``aimd`` adds after a timely update."""
+_ROUNDING = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +65,15 @@ def cohort(workload: Workload, paces: Sequence[Pace]) -> Cohort:
     return Cohort(median(arrivals), median(s for s, _ in known), median(t for _, t in known))
 
 
-def assign(workload: Workload, pace: Pace, others: Cohort) -> float:
-    """Return the epochs of a worker's next task, within ``minEpochs`` and ``maxEpochs``."""
-    epochs = _POLICIES[workload.policy](workload, pace, others)
-    return min(max(epochs, workload.min_epochs), workload.ceiling)
+def assign(workload: Workload, pace: Pace, others: Cohort, *, whole: bool = False) -> float:
+    """Return the epochs of a worker's next task, within ``minEpochs`` and ``maxEpochs``.
+
+    With ``whole``, they are a whole number. But a fraction that the job itself asks for is passed on, so that the worker refuses it.
+    """
+    epochs = min(max(_POLICIES[workload.policy](workload, pace, others), workload.min_epochs), workload.ceiling)
+    if whole and workload.epochs % 1 == 0:
+        return float(max(math.floor(epochs + _ROUNDING), math.ceil(workload.min_epochs)))
+    return epochs
 
 
 def _fixed(workload: Workload, _pace: Pace, _others: Cohort) -> float:
@@ -90,7 +98,8 @@ _POLICIES: dict[str, Callable[[Workload, Pace, Cohort], float]] = {"fixed": _fix
 
 def after_timely_round(workload: Workload, pace: Pace, given: float) -> Pace:
     """Return the pace after an accepted update for a task with ``given`` epochs."""
-    return replace(pace, epochs=min(given + _INCREMENT_EPOCHS, workload.ceiling))
+    unrounded = max(given, pace.epochs or 0.0)  # lets the increments add up to a whole epoch
+    return replace(pace, epochs=min(unrounded + _INCREMENT_EPOCHS, workload.ceiling))
 
 
 def after_late_round(workload: Workload, pace: Pace, given: float, *, elapsed: float | None, done: float) -> Pace:

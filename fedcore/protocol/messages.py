@@ -165,6 +165,8 @@ class Hello(Message):
     """Whether the worker learns its number of samples only by training. It then registers with 1, and each report has the true number."""
     eval_samples_unknown: bool = False
     """The same for ``eval_samples``."""
+    whole_epochs: bool = False
+    """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it whole numbers."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})

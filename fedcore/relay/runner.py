@@ -205,6 +205,7 @@ class DeviceRunner:
             fingerprint=max((device.fingerprint for device in live), default=self._abilities.fingerprint),
             samples_unknown=any(device.samples_unknown for device in known),
             eval_samples_unknown=any(device.eval_samples_unknown for device in known),
+            whole_epochs=any(device.whole_epochs for device in known),
         )
         return self._abilities
 

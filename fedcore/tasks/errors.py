@@ -8,6 +8,7 @@ Exception
 ├── NotPrivateError            a model cannot be trained with differential privacy
 └── ValueError
     ├── TaskSetupError         a model or dataset does not fit FedCore's task classes
+    │   ├── TaskRefusedError   a task or script does something that a job cannot support
     │   └── TableError         a table is ambiguous, or does not fit its declared format
     └── InvalidParameterError  a value in `spec.task.parameters` is not allowed
 """
@@ -80,6 +81,10 @@ class TaskSetupError(ValueError):
         super().__init__(f"{message}: {detail}" if detail else message)
         self.message = message
         self.detail = detail
+
+
+class TaskRefusedError(TaskSetupError):
+    """A task or script does something that a job cannot support. The job is invalid: restarting the worker does not help."""
 
 
 class TableError(TaskSetupError):

@@ -316,6 +316,7 @@ class Session:
                 eval_samples=self._abilities.eval_samples,
                 samples_unknown=self._abilities.samples_unknown,
                 eval_samples_unknown=self._abilities.eval_samples_unknown,
+                whole_epochs=self._abilities.whole_epochs,
                 client=f"fedcore/{build_version()}",
                 token=token,
                 tasks=self._abilities.tasks,

@@ -51,19 +51,19 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
     job["planned_epochs"] = spec.planned_epochs
     order = None if spec.strategy is None else asdict(spec.step_order)
     command = [sys.executable, "-P", "-c", "from fedcore.worker.trial import _main; _main()"]
-    given = json.dumps([options, job, spec.task.initial_weights, spec.client_privacy is not None, order])
+    given = json.dumps([options, job, spec.task.initial_weights, spec.client_privacy is not None, order, spec.workload.epochs])
     return subprocess.run(command, input=given, text=True, check=False).returncode == 0
 
 
 def _main() -> None:
-    options, job, initial_weights, client_level, order = json.load(sys.stdin)
+    options, job, initial_weights, client_level, order, epochs = json.load(sys.stdin)
     welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, **job)
     own = WorkerOptions.model_validate({**options, "state_dir": temporary_state_dir()})
     try:
         if order is not None:
-            _try_strategy(own, welcome.model_copy(update={"methods": order["methods"]}), initial_weights, StepOrder(**order))
+            _try_strategy(own, welcome.model_copy(update={"methods": order["methods"]}), initial_weights, StepOrder(**order), epochs)
             return
-        file = _try(own, welcome, initial_weights)
+        file = _try(own, welcome, initial_weights, epochs)
         if client_level and initial_weights is None:  # the tensors of a start file get their roles from the coordinator
             check_tensors(file.layout)
     except WorkerExitError as error:
@@ -73,18 +73,18 @@ def _main() -> None:
         sys.exit(f"error: {error}")
 
 
-def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None) -> WeightsFile:
+def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, epochs: float) -> WeightsFile:
     runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
     if initial_weights is None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
     else:
         file = WeightsFile(bytearray(Path(initial_weights).read_bytes()))
     _check_initial(file)
-    _train_one_batch(runner, welcome, file)
+    _train_briefly(runner, welcome, epochs, file)
     return file
 
 
-def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, order: StepOrder) -> None:
+def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, order: StepOrder, epochs: float) -> None:
     """Let worker 0 answer the strategy's first request."""
     runner = runner_class(welcome)(import_entrypoint(options), welcome, options, temporary_state_dir())
     file = None if initial_weights is None else WeightsFile(bytearray(Path(initial_weights).read_bytes()))
@@ -96,15 +96,17 @@ def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str
         sys.exit(f"error: the strategy has failed: {explain(error, order)}")
     if step.notes.done is None:
         request = RequestFile.read(step.version)
-        _train_one_batch(runner, welcome, step.version if request is None else request.blank_reply(), request)
+        _train_briefly(runner, welcome, epochs, step.version if request is None else request.blank_reply(), request)
 
 
-def _train_one_batch(runner: TaskRunner, welcome: Welcome, file: WeightsFile, request: RequestFile | None = None) -> None:
+def _train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: WeightsFile, request: RequestFile | None = None) -> None:
+    """Train one batch, or one epoch if the task has only whole ones. Such a task refuses the job's ``epochs`` if they have a fraction."""
+    amount, unit = (epochs if epochs % 1 else 1.0, "epoch") if runner.abilities.whole_epochs else (_ONE_BATCH, "batch")
     order = TaskOrder(
         kind=TaskKind.TRAIN,
         round=1,
         base=Base(id="", version=0, href="", bytes=len(file.body)),
-        work=WorkOrder(epochs=_ONE_BATCH, deadline_seconds=0),
+        work=WorkOrder(epochs=amount, deadline_seconds=0),
         seed=task_seed(welcome.seed, 0, 1),
     )
     began = time.monotonic()
@@ -114,7 +116,7 @@ def _train_one_batch(runner: TaskRunner, welcome: Welcome, file: WeightsFile, re
     if isinstance(runner, PrivateTaskRunner) and runner.record_error is not None:  # a job would skip the record
         sys.exit(f"error: training failed: {describe_error(runner.record_error)}: {runner.record_error}")
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
-    did = "trained one batch" if request is None or request.call.method == "train" else f"answered {request.call.method}()"
+    did = f"trained one {unit}" if request is None or request.call.method == "train" else f"answered {request.call.method}()"
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
     print(f"worker 0: {samples} samples; {did} in {time.monotonic() - began:.2f} s{loss}")
 

@@ -51,6 +51,29 @@ def test_aimd(late, given, fields, then):
     assert wl.assign(workload, pace, NOBODY) == pytest.approx(then)
 
 
+@pytest.mark.parametrize(
+    ("wanted", "fields", "given"),
+    [
+        pytest.param(2.75, {}, 2, id="rounds down"),
+        pytest.param(0.25, {}, 1, id="at least one"),
+        pytest.param(1.0, {"minEpochs": 1.5}, 2, id="not below minEpochs"),
+        pytest.param(9.0, {"maxEpochs": 4.5}, 4, id="not above maxEpochs"),
+        pytest.param(None, {"epochs": 1.5}, 1.5, id="the job's own fraction is left for the worker to refuse"),
+    ],
+)
+def test_whole_epochs(wanted, fields, given):
+    assert wl.assign(policy("aimd", **{"epochs": 3, **fields}), Pace(epochs=wanted), NOBODY, whole=True) == given
+
+
+def test_a_straggler_with_whole_epochs_recovers():
+    workload, given = policy("aimd", epochs=2), []
+    pace = wl.after_late_round(workload, Pace(), 2, elapsed=None, done=0)
+    for _ in range(5):
+        given.append(wl.assign(workload, pace, NOBODY, whole=True))
+        pace = wl.after_timely_round(workload, pace, given[-1])
+    assert given == [1, 1, 1, 1, 2]
+
+
 def test_aimd_begins_with_the_declared_epochs():
     assert wl.assign(policy("aimd", epochs=1.5), Pace(), NOBODY) == 1.5
 

@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from xxhash import xxh3_128
 
+from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
-from fedcore.integrations.scripts.pace import ROUNDING, EpochLimiter
-from fedcore.integrations.scripts.state import ClientState, is_loader, is_torch, loader_samples, wrap_model
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.integrations.scripts.schedules import has_length, with_schedules
+from fedcore.integrations.scripts.state import ClientState, wrap_model
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import on_progress
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
 from fedcore.tasks.task import Evaluated
@@ -30,8 +31,10 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.torch.sharing import Share
 
+ROUNDING = 1e-6
+"""Tolerance for sums of fractions of epochs."""
 _REPORT_SECONDS = 0.1
-_SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args, and pass the DataLoader to fedcore.epochs"
+_SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args"
 
 
 @dataclass(slots=True)
@@ -64,8 +67,8 @@ def epochs(
 ) -> Iterator[int]:
     """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
 
-    In a job, the job decides how many epochs there are. Between rounds, the model is sent and the global model is loaded in its place.
-    After the loop, it holds the final global model. See docs/scripts.md.
+    In a job, the job decides how many epochs there are, and each of them is whole. Between rounds, the model is sent and the global
+    model is loaded in its place. After the loop, it holds the final global model. See docs/scripts.md.
 
     Parameters
     ----------
@@ -76,7 +79,7 @@ def epochs(
     *objects
         Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and random number generators. Their state
         survives a restart, and never leaves the worker. Also pass the ``DataLoader`` of the training data: it gives the number of samples,
-        and ends early if the job asks for part of an epoch.
+        and its generators are kept too.
     samples : int, optional
         Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
     evaluate : callable () -> mapping or Evaluated, optional
@@ -89,7 +92,7 @@ def epochs(
     Yields
     ------
     int
-        The number of whole epochs that this worker has trained before. It repeats until partial epochs add up to one.
+        The number of epochs that this worker has trained before.
 
     Raises
     ------
@@ -114,26 +117,19 @@ def epochs(
         return
     loader, *others = [one for one in objects if is_loader(one)] or [None]
     if others:
-        raise TaskSetupError("pass only the DataLoader of the training data to fedcore.epochs")
-    schedulers = [one for one in objects if hasattr(one, "get_last_lr")]
-    scheduled = any(not hasattr(one, "patience") for one in schedulers)  # ReduceLROnPlateau has no length
+        raise TaskRefusedError("pass only the DataLoader of the training data to fedcore.epochs")
+    scheduled = any(map(has_length, objects))
     if scheduled and job.epochs is not None and job.epochs > count + ROUNDING:
-        raise TaskSetupError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
-    if loader is not None and is_torch(loader.dataset, "IterableDataset", "torch.utils.data"):
-        loader = None
+        raise TaskRefusedError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
     if samples is None and loader is not None:
-        shared = is_torch(loader.sampler, "DistributedSampler", "torch.utils.data")
-        samples = len(loader.dataset) if shared else loader_samples(loader)
-    pace = EpochLimiter(loader, schedulers)
-    loop = Loop(model, *objects, pace, samples=samples, evaluate=evaluate, share=share, partial_epochs=loader is not None)
-    for passes in loop:
-        if scheduled and pace.whole_epochs >= count:  # the job was extended, or partial epochs were rounded up
+        samples = loader_samples(loader, all_ranks=job.processes > 1)
+    for epoch in Loop(model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share):
+        if scheduled and epoch >= count:  # the job was extended while it ran; a restart gives the script the new {epochs}
             raise TaskSetupError(f"the job goes on after the {count} epochs of the learning rate schedule; {_SCHEDULE_ADVICE}")
-        before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not passes else {}
-        with pace.epoch(loop.fraction, loop.report):
-            yield pace.whole_epochs
+        before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not epoch else {}
+        yield epoch
         if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
-            raise TaskSetupError("the first epoch has not changed the model; update the dict in place instead of creating a new one")
+            raise TaskRefusedError("the first epoch has not changed the model; update the dict in place instead of creating a new one")
 
 
 def log(*, samples: int | None = None, **metrics: Any) -> None:
@@ -158,9 +154,9 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
 
 
 class Loop:
-    """Carries out the worker's commands. Iterating yields whenever the script is to train for an epoch.
+    """Carries out the worker's commands. Iterating yields the number of completed epochs whenever the script is to train.
 
-    It takes the arguments of `epochs`. ``partial_epochs`` says whether the script heeds `fraction`.
+    It takes the arguments of `epochs`. Without ``whole_epochs``, the script must heed `fraction`.
     """
 
     def __init__(
@@ -170,18 +166,20 @@ class Loop:
         samples: int | None = None,
         evaluate: Callable[[], Any] | None = None,
         share: Share | None = None,
-        partial_epochs: bool = True,
+        whole_epochs: bool = True,
     ) -> None:
         assert _process.job is not None
         assert _process.connection is not None
         if _process.loop is not None:
-            raise TaskSetupError("a script can have only one federated training")
+            raise TaskRefusedError("a script can have only one federated training")
         self._connection, self._compares = _process.connection, _process.job.processes > 1
         self._index, self._model = _process.job.index, wrap_model(model, share, objects)
         self._state = ClientState([self, self._model, *objects])
-        self._samples, self._evaluate, self._partial_epochs = samples, evaluate, partial_epochs
+        self._samples, self._evaluate, self._whole_epochs = samples, evaluate, whole_epochs
         self._logged: defaultdict[str, list[float]] = defaultdict(list)
-        self._epoch, self._wanted = 0, True
+        self._wanted = True
+        self.trained = 0.0
+        """The epochs before the current one, including fractions."""
         self.fraction = 1.0
         """The part of the current epoch to train, above 0 and at most 1."""
         self.running = False
@@ -191,7 +189,7 @@ class Loop:
 
     def __iter__(self) -> Iterator[int]:
         model, self.running = self._model, True
-        reply: object = Description(self._snapshot(), model.roles, model.fingerprint, self._evaluate is not None, self._partial_epochs)
+        reply: object = Description(self._snapshot(), model.roles, model.fingerprint, self._evaluate is not None, self._whole_epochs)
         while True:
             self._connection.send((ScriptReply.DONE, reply))
             command, reply = ScriptCommand.STOP, None
@@ -206,8 +204,8 @@ class Loop:
                         reseed("round", self._index, os.environ.get("RANK"), inputs=argument)
                 case ScriptCommand.EPOCH:
                     self.fraction, self._wanted = argument, True
-                    yield self._epoch
-                    self._epoch += 1
+                    yield math.floor(self.trained + ROUNDING)
+                    self.trained += self.fraction
                 case ScriptCommand.COLLECT:
                     reply = self._snapshot(send_weights=argument)
                 case ScriptCommand.EVALUATE:
@@ -239,13 +237,13 @@ class Loop:
             if value is not None:
                 self._logged[name].append(float(value.item() if hasattr(value, "item") else value))
 
-    def state_dict(self) -> tuple[int, int | None]:
+    def state_dict(self) -> tuple[float, int | None]:
         """Return the number of epochs and of samples."""
-        return self._epoch, self._samples
+        return self.trained, self._samples
 
-    def load_state_dict(self, state: tuple[int, int | None]) -> None:
+    def load_state_dict(self, state: tuple[float, int | None]) -> None:
         """Restore what `state_dict` has returned."""
-        self._epoch = state[0]
+        self.trained = state[0]
         self._samples = state[1] if self._samples is None else self._samples
 
     def _snapshot(self, *, send_weights: bool = True) -> ScriptSnapshot:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from fedcore.integrations.scripts import loop
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
-from fedcore.tasks.errors import TaskSetupError, describe_error
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
 
 
@@ -35,7 +35,8 @@ def main() -> None:
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
             known = isinstance(error, TaskSetupError)
-            connection.send((ScriptReply.FAILED, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
+            reply = ScriptReply.REFUSED if isinstance(error, TaskRefusedError) else ScriptReply.FAILED
+            connection.send((reply, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
             sys.exit(1)
     connection.send((ScriptReply.ENDED, None))
 

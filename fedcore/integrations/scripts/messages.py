@@ -50,6 +50,7 @@ class ScriptReply(Enum):
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
     FAILED = auto()  # the message and detail of a `TaskSetupError`
+    REFUSED = auto()  # the same of a `TaskRefusedError`
     ENDED = auto()  # the script has run to its end
 
 
@@ -73,4 +74,4 @@ class Description:
     roles: dict[str, str]
     fingerprint: str
     evaluates: bool
-    partial_epochs: bool
+    whole_epochs: bool

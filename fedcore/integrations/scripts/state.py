@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from fedcore.integrations.scripts.loaders import is_loader, loader_objects
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
@@ -23,18 +24,6 @@ if TYPE_CHECKING:
 def is_torch(value: object, name: str, module: str = "torch") -> bool:
     """Return whether a value is an instance of a class of PyTorch, without importing it."""
     return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
-
-
-def is_loader(value: object) -> bool:
-    """Return whether a value is a ``DataLoader``."""
-    return is_torch(value, "DataLoader", "torch.utils.data")
-
-
-def loader_samples(loader: Any, batches: int | None = None) -> int:
-    """Return the number of samples in a ``DataLoader``, or in its first ``batches`` batches."""
-    size = getattr(loader, "batch_size", None)
-    samples = len(loader.sampler if size and hasattr(loader.sampler, "__len__") else getattr(loader, "dataset", loader))
-    return min(samples, batches * size) if size and batches is not None else samples
 
 
 class ScriptModel:
@@ -126,8 +115,7 @@ class ClientState:
 
 def _parts(one: Any) -> list[_Part]:
     if is_loader(one):
-        generators = one.generator, getattr(one.sampler, "generator", None)
-        return [part for generator in generators if generator is not None for part in _parts(generator)]
+        return [part for inner in loader_objects(one) for part in _parts(inner)]
     if hasattr(one, "state_dict") and hasattr(one, "load_state_dict"):
         return [_Part(one.state_dict, one.load_state_dict)]
     if hasattr(one, "get_state") and hasattr(one, "set_state"):

@@ -22,9 +22,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore._util.process.log import log_event
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
-from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
+from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
 from fedcore.tasks.seeds import current_secret
@@ -37,8 +36,6 @@ _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 _MAX_PROCESSES = 64
 _ROUNDING = 1e-9
-_MIN_EPOCHS = 0.01
-"""The least that a job assigns. ``fedcore validate --try`` asks for less."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -66,7 +63,8 @@ class ScriptTask:
         self._script: _Script | None = _Script(folder, self._job)
         self._description = self._script.descriptions[0]
         self._keep([one.snapshot for one in self._script.descriptions])
-        self._warned = False
+        self.whole_epochs = self._description.whole_epochs
+        """Whether the script cannot train a fraction of an epoch."""
 
     def samples(self) -> int | None:
         """Return the number of training samples, or None if the script logs it later."""
@@ -90,7 +88,7 @@ class ScriptTask:
 
     def train(self, weights: Weights, work: Work) -> Trained:
         """Run the loop for the epochs of ``work``. ``weights`` and the result have the shapes and dtypes of `initial_weights`."""
-        script, fractions = self._load(weights), self._fractions(work.epochs)
+        fractions, script = self._fractions(work.epochs), self._load(weights)
         for position, fraction in enumerate(fractions):
 
             def report(done: float, start: int = position, part: float = fraction) -> None:
@@ -134,10 +132,12 @@ class ScriptTask:
         whole = math.floor(epochs + _ROUNDING)
         if epochs - whole <= _ROUNDING:
             return [1.0] * whole
-        if not self._description.partial_epochs and not self._warned and epochs >= _MIN_EPOCHS:
-            self._warned = True
-            log_event("epochs_rounded_up", at="warning", epochs=epochs, message="for partial epochs, pass the DataLoader to fedcore.epochs")
-        return [1.0] * whole + [epochs - whole if self._description.partial_epochs else 1.0]
+        if self.whole_epochs:
+            raise TaskRefusedError(
+                f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; "
+                "use a whole number, and define a shorter epoch through a sampler, such as RandomSampler(data, num_samples=1000)"
+            )
+        return [1.0] * whole + [epochs - whole]
 
 
 class _Script:
@@ -208,7 +208,7 @@ class _Script:
                 reply, value = self._receive(connection)
                 if reply is ScriptReply.ENDED and if_ended is not None:
                     self._close()
-                    raise TaskSetupError(f"{self._name} {if_ended}")
+                    raise TaskRefusedError(f"{self._name} {if_ended}")
                 if reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
@@ -225,9 +225,9 @@ class _Script:
             reply, value = connection.recv()
         except (EOFError, OSError):
             raise self._death() from None
-        if reply is ScriptReply.FAILED:
+        if reply in {ScriptReply.FAILED, ScriptReply.REFUSED}:
             self._close()
-            raise TaskSetupError(*value)
+            raise (TaskRefusedError if reply is ScriptReply.REFUSED else TaskSetupError)(*value)
         return reply, value
 
     def _death(self) -> TaskSetupError:

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedcore.integrations.scripts.pace import EpochLimiter
 from fedcore.integrations.scripts.task import load_script
 from fedcore.sites.policy import JobRule
 from fedcore.spec import Spec
@@ -133,9 +132,9 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
     assert task.roles() == dict.fromkeys(["1.running_mean", "1.running_var", "1.num_batches_tracked"], "statistic")
     weights = task.train(task.initial_weights(0), Work(2, 0, 1)).weights
     counted, progress = dict(state), []
-    partial = task.train(weights, Work(1.3, 0, 2, report=progress.append))
-    assert partial.weights["1.num_batches_tracked"] == 20 + 13
-    assert (progress == sorted(progress), progress[-1], len(set(progress))) == (True, 1, 13)
+    assert task.train(weights, Work(2, 0, 2, report=progress.append)).weights["1.num_batches_tracked"] == 40
+    assert progress == [0.5, 1]
+    state.update(counted)
     task.train(weights, Work(2, 0, 2, superseded=lambda: True))
     state.update(counted)
     task.finish(task.train(weights, Work(2, 0, 2)).weights)
@@ -150,7 +149,7 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
     results = []
     for processes in "12":
         task, _ = start(tmp_path, DISTRIBUTED, {"processes": processes})
-        results.append(task.train(task.train(task.initial_weights(0), Work(1.5, 0, 1)).weights, Work(0.5, 0, 2)))
+        results.append(task.train(task.train(task.initial_weights(0), Work(1, 0, 1)).weights, Work(1, 0, 2)))
     one, two = results
     assert (two.samples, two.loss) == (16, pytest.approx(one.loss, rel=1e-5))
     assert list(two.weights) == ["weight", "bias"]
@@ -158,28 +157,6 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
         np.testing.assert_allclose(two.weights[name], array, atol=1e-6)
     with pytest.raises(TaskSetupError, match="trained different models"):
         task.train(two.weights, Work(1, 0, 3))
-
-
-@pytest.mark.torch
-def test_partial_epochs_add_up_to_the_records_and_schedules_of_whole_ones():
-    import torch
-
-    def schedule():
-        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 1.0)
-        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-        optimizer.step()
-        return scheduler
-
-    loader, by_epoch, by_batch, seen = torch.utils.data.DataLoader(range(5)), schedule(), schedule(), []
-    pace = EpochLimiter(loader, [by_epoch, by_batch])
-    for fraction in (0.5, 0.5, 0.75, 0.75, 0.5):
-        with pace.epoch(fraction, lambda _done: True):
-            for batch in loader:
-                seen.append(int(batch))
-                by_batch.step()
-            by_epoch.step()
-        assert by_epoch.last_epoch == pace.whole_epochs
-    assert (seen, by_epoch.last_epoch, by_batch.last_epoch) == ([0, 1, 2, 3, 4] * 3, 3, 15)
 
 
 @pytest.mark.slow

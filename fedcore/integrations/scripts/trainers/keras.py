@@ -16,7 +16,7 @@ import keras
 import numpy as np
 from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 
-from fedcore.integrations.scripts.state import loader_samples
+from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, job_epochs, own_folder, refuse
 from fedcore.tasks import Evaluated
 
@@ -40,7 +40,7 @@ def federate(model: Any) -> None:
             data, given["validation_data"] = array_slicing.train_validation_split(data, validation_split=split)
         adapter = get_data_adapter(*data, batch_size=given["batch_size"], shuffle=given["shuffle"], class_weight=given.pop("class_weight"))
         refuse(adapter.num_batches is None, "data without a length", NO_LENGTH)
-        epochs = _KerasEpochs(model, adapter, _samples(data[0]), given)
+        epochs = _KerasEpochs(model, adapter, data[0], given)
         try:
             return fit(adapter, **{**given, "epochs": sys.maxsize, "callbacks": epochs})
         except _NoEpochsError:
@@ -56,7 +56,7 @@ def _check(model: Any, given: dict[str, Any]) -> None:
     refuse(given["initial_epoch"], "initial_epoch", RESUMING)
     refuse(has(keras.callbacks.BackupAndRestore), "BackupAndRestore", RESUMING)
     refuse(has(keras.callbacks.EarlyStopping), "EarlyStopping", EARLY_STOPPING)
-    refuse(given["steps_per_epoch"], "steps_per_epoch", "remove it; spec.workload.epochs may be a fraction of the data")
+    refuse(given["steps_per_epoch"], "steps_per_epoch", "each epoch must cover the data; remove it, or pass less data")
     refuse(given["validation_steps"], "validation_steps", "remove it, and pass only the validation data that is to be used")
     optimizer = getattr(model, "optimizer", None)
     averages = getattr(getattr(optimizer, "inner_optimizer", optimizer), "use_ema", False)
@@ -66,7 +66,7 @@ def _check(model: Any, given: dict[str, Any]) -> None:
 def _samples(x: Any) -> int:
     """Return the number of samples in arrays, a ``DataLoader``, or a dataset of batches."""
     if hasattr(x, "batch_sampler"):
-        return loader_samples(x)
+        return loader_samples(x) or 0
     if isinstance(x, keras.utils.PyDataset):
         return sum(_samples(x[index]) for index in range(len(x)))
     first = keras.tree.flatten(x)[0]
@@ -104,7 +104,7 @@ class _NoEpochsError(Exception):
 class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras is not installed for the type checker
     """Starts and ends the epochs of ``fit`` as the job says, and tells the script's callbacks the job's epoch."""
 
-    def __init__(self, model: Any, adapter: Any, samples: int, given: dict[str, Any]) -> None:
+    def __init__(self, model: Any, adapter: Any, x: Any, given: dict[str, Any]) -> None:
         for callback in given["callbacks"] or ():
             _write_to_own_folder(callback)
         super().__init__(
@@ -116,7 +116,8 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             epochs=math.ceil(job_epochs()),
             steps=adapter.num_batches,
         )
-        self._adapter, self._samples, self._given = adapter, samples, given
+        self._adapter, self._samples, self._given = adapter, _samples(x), given
+        self._loaders = [x] if is_loader(x) else []
         self._stopped = False
 
     def on_train_begin(self, logs: Any = None) -> None:
@@ -128,36 +129,36 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         scheduled = callable(rate) or any(isinstance(callback, keras.callbacks.LearningRateScheduler) for callback in self.callbacks)
         self._training = Training(
             _Weights(model),
-            [self],
+            [self, *self._loaders],
             samples=self._samples,
-            steps_per_epoch=self._adapter.num_batches,
             schedule=("epochs", self._given["epochs"]) if scheduled else None,
             evaluate=None if self._given["validation_data"] is None else self._evaluate,
         )
         self._epochs = iter(self._training)
-        if next(self._epochs, None) is None:
+        self._epoch = next(self._epochs, None)
+        if self._epoch is None:
             self.on_train_end({})
             raise _NoEpochsError
 
     def on_epoch_begin(self, _epoch: int, logs: Any = None) -> None:
         self._stopped = False
-        super().on_epoch_begin(self._training.whole_epochs, logs)
+        super().on_epoch_begin(self._epoch, logs)
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         super().on_train_batch_end(batch, logs)
         refuse(self.model.stop_training, "a callback that stops the training", EARLY_STOPPING)
-        done = min(1.0, (batch + 1) / self._training.steps)
-        if not self._training.report(done) or (done == 1 and self._training.partial):
+        if not self._training.report(min(1.0, (batch + 1) / self._adapter.num_batches)):
             self.model.stop_training = self._stopped = True
 
     def on_epoch_end(self, _epoch: int, logs: Any = None) -> None:
         self.model.stop_training = False
         if self._stopped:
             self._adapter.on_epoch_end()
-        super().on_epoch_end(self._training.whole_epochs, logs)
+        super().on_epoch_end(self._epoch, logs)
         refuse(self.model.stop_training, "a callback that stops the training", EARLY_STOPPING)
-        self._training.end_epoch(float(logs["loss"]))
-        self.model.stop_training = next(self._epochs, None) is None
+        self._training.log(loss=float(logs["loss"]))
+        self._epoch = next(self._epochs, None)
+        self.model.stop_training = self._epoch is None
 
     def _local_variables(self) -> list[Any]:
         """Return the optimizer's variables and the states of random layers."""

@@ -1,20 +1,30 @@
 """Run one ``fit()`` of Lightning's ``Trainer`` for the epochs of a job."""
 
-# Lightning's callbacks can neither shorten an epoch nor repeat one, so this module replaces methods of the trainer's loops.
+# Lightning's callbacks can neither add an epoch nor repeat one, so this module replaces methods of the trainer's loops.
 # ruff: noqa: SLF001
 
 from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import torch
 
-from fedcore.integrations.scripts.state import loader_samples
-from fedcore.integrations.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, own_folder, refuse, require
+from fedcore.integrations.scripts.loaders import loader_samples
+from fedcore.integrations.scripts.trainers.training import (
+    EARLY_STOPPING,
+    NO_LENGTH,
+    RESUMING,
+    Training,
+    own_folder,
+    refuse,
+    require,
+    weighted,
+)
 from fedcore.tasks import Evaluated
 
 if TYPE_CHECKING:
@@ -36,6 +46,7 @@ _REFUSED = {
 def federate(trainer: Any, package: str, share: Share | None) -> None:
     """Make ``trainer.fit()`` take part in the job. ``package`` is ``lightning.pytorch`` or ``pytorch_lightning``."""
     require("lightning", trainer.fit_loop, "on_iteration_done", "_data_fetcher", "_combined_loader")
+    require("lightning", trainer._checkpoint_connector, "_parse_ckpt_path")
     callbacks = import_module(f"{package}.callbacks")
     trainer._default_root_dir = own_folder(trainer.default_root_dir)
     for checkpoint in trainer.checkpoint_callbacks:
@@ -62,14 +73,12 @@ class _LightningEpochs:
         self._check()
         fit.reset()
         fit.on_run_start()
-        batches, loaders = trainer.num_training_batches, fit._combined_loader.flattened
+        loaders = fit._combined_loader.flattened
         self._training = Training(
             trainer.lightning_module,
-            self._kept(),
+            [*self._kept(), *loaders],
             share=self._share,
-            loaders=loaders,
-            samples=sum(map(loader_samples, loaders)),
-            steps_per_epoch=math.ceil(batches / trainer.accumulate_grad_batches),
+            samples=sum(loader_samples(loader) or 0 for loader in loaders),
             schedule=("max_epochs", trainer.max_epochs) if self._has_schedule() else None,
             evaluate=self._evaluate if trainer.enable_validation else None,
         )
@@ -78,9 +87,10 @@ class _LightningEpochs:
             if count and not epoch:  # the first update did not count, and Lightning expects the iterator that it has made at the start
                 with torch.random.fork_rng(devices=[]):
                     iter(fit._data_fetcher)
-            self._run_epoch(min(batches, self._training.steps * trainer.accumulate_grad_batches) if self._training.partial else batches)
+            self._run_epoch()
         trainer.callbacks.remove(hooks)
         fit.on_run_end()
+        _keep_global_model(trainer)
 
     def _check(self) -> None:
         trainer = self._trainer
@@ -109,26 +119,15 @@ class _LightningEpochs:
         callbacks = [callback for callback in trainer.callbacks if type(callback).state_dict is not self._callbacks.Callback.state_dict]
         return [*trainer.optimizers, *schedulers, trainer.precision_plugin, *callbacks, *counters]
 
-    def _run_epoch(self, batches: int) -> None:
+    def _run_epoch(self) -> None:
         trainer, fit = self._trainer, self._trainer.fit_loop
-        update_schedulers = fit.epoch_loop.update_lr_schedulers
-
-        def update_after_whole_epochs(interval: str, update_plateau_schedulers: bool) -> None:  # noqa: FBT001 - Lightning's signature
-            if interval != "epoch" or self._training.completes_epoch:
-                update_schedulers(interval, update_plateau_schedulers)
-
         self._loss, self._losses = 0.0, 0
-        with (
-            patch.object(fit, "max_batches", batches),
-            patch.object(trainer, "val_check_batch", trainer.val_check_batch and min(trainer.val_check_batch, batches)),
-            patch.object(fit.epoch_loop, "update_lr_schedulers", update_after_whole_epochs),
-        ):
-            fit.on_advance_start()
-            fit.advance()
-            fit.on_advance_end()
-            fit.on_iteration_done()
+        fit.on_advance_start()
+        fit.advance()
+        fit.on_advance_end()
+        fit.on_iteration_done()
         refuse(trainer.should_stop, "a callback that stops the training", EARLY_STOPPING)
-        self._training.end_epoch(float(self._loss) / self._losses if self._losses else None)
+        self._training.log(loss=float(self._loss) / self._losses if self._losses else None)
 
     def _after_batch(self, trainer: Any, module: Any, outputs: Any, _batch: Any, index: int) -> None:
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
@@ -148,9 +147,30 @@ class _LightningEpochs:
         with patch.object(trainer, "callbacks", callbacks), patch.object(trainer, "_loggers", []):
             results = validation.run()
         trainer.training = True
-        metrics = {_without_prefix(name): float(value) for result in results for name, value in result.items()}
         loaders = zip(validation._combined_loader.flattened, validation.max_batches, strict=True) if results else ()
-        return Evaluated(sum(loader_samples(loader, batches) for loader, batches in loaders), metrics)
+        counts = [loader_samples(loader, batches) or 0 for loader, batches in loaders if batches]
+        # There is one result for each loader. What is logged at the end of the epoch appears in all of them.
+        occurrences = Counter(name for result in results for name in result)
+        metrics: dict[str, Any] = {name: float(value) for result in results for name, value in result.items()}
+        if len(results) == len(counts):
+            for result, count in zip(results, counts, strict=True):
+                own = {name: metrics[name] for name in result if occurrences[name] == 1}
+                metrics |= weighted(own, count) if len(validation.max_batches) > 1 else {}
+        return Evaluated(sum(counts), {_without_prefix(name): value for name, value in metrics.items()})
+
+
+def _keep_global_model(trainer: Any) -> None:
+    """Make ``test()``, ``validate()`` and ``predict()`` use the global model. Without a model, they would load the best checkpoint."""
+    connector = trainer._checkpoint_connector
+    parse = connector._parse_ckpt_path
+    folders = tuple(str(one.dirpath) for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", None))
+
+    def parse_path(state_fn: Any, ckpt_path: Any, **options: Any) -> Any:
+        is_local = ckpt_path in ("best", "last") or str(ckpt_path).startswith(folders)
+        refuse(is_local, "a checkpoint of fit() as ckpt_path", _OWN_MODEL)
+        return parse(state_fn, ckpt_path, **{**options, "model_provided": True})
+
+    connector._parse_ckpt_path = parse_path
 
 
 def _without_prefix(name: str) -> str:

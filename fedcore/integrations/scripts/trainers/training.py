@@ -1,4 +1,4 @@
-"""What the trainers of all frameworks share: the steps of each epoch, the length of a schedule, and the wording of refusals."""
+"""What the trainers of all frameworks share: the epochs of a job, the length of a schedule, and the wording of refusals."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import math
 import os
 from typing import TYPE_CHECKING, Any
 
-from fedcore.integrations.scripts.loop import Loop, current_job
-from fedcore.integrations.scripts.pace import ROUNDING, EpochCounter
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.schedules import with_schedules
+from fedcore.metrics import ratio
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from fedcore.tasks import Evaluated
     from fedcore.tasks.torch.sharing import Share
@@ -23,9 +24,9 @@ ONE_PROCESS = "fedcore.federate supports one process for each worker; use one de
 
 
 def refuse(condition: object, option: str, advice: str) -> None:
-    """Raise `TaskSetupError` if ``condition`` is true."""
+    """Raise `TaskRefusedError` if ``condition`` is true."""
     if condition:
-        raise TaskSetupError(f"{option} cannot be used in a federated job: {advice}")
+        raise TaskRefusedError(f"{option} cannot be used in a federated job: {advice}")
 
 
 def require(package: str, owner: Any, *attributes: str) -> None:
@@ -48,26 +49,32 @@ def own_folder(folder: str) -> str:
     return folder if job is None or (job.index, job.replicas) == (0, 1) else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
 
 
-class Training:
-    """The epochs of a job, counted in steps of the optimizer. Iterating yields the number of each epoch, partial ones included.
+def weighted(metrics: Mapping[str, Any], samples: int) -> dict[str, Any]:
+    """Return the metrics of one of several validation sets, so that they are pooled by that set's own number of samples."""
+    return {
+        name: ratio(value * samples, samples) if isinstance(value, float) and math.isfinite(value) else value
+        for name, value in metrics.items()
+    }
+
+
+class Training(Loop):
+    """The loop of a trainer, whose learning rate schedule must be as long as the job.
 
     Parameters
     ----------
     model : object
         Its weights are sent, and replaced by the global model.
     kept : sequence
-        Objects with ``state_dict`` and ``load_state_dict``, which become client state.
+        Objects with ``state_dict`` and ``load_state_dict``, and ``DataLoader`` objects. They become client state.
     samples : int
         Number of training samples.
-    steps_per_epoch : int
-        Number of steps in a whole epoch.
     schedule : (str, float) or None
         The option that gives the length of the learning rate schedule, and that length in epochs. None: any number of epochs will do.
     evaluate : callable () -> Evaluated, or None
-    loaders : sequence of DataLoader
-        Their generators become client state.
     share : Share or None
         Which tensors of a PyTorch model are sent.
+    whole_epochs : bool
+        Whether the trainer cannot train a fraction of an epoch.
 
     Raises
     ------
@@ -81,53 +88,26 @@ class Training:
         kept: Sequence[Any],
         *,
         samples: int,
-        steps_per_epoch: int,
         schedule: tuple[str, float] | None,
         evaluate: Callable[[], Evaluated] | None,
-        loaders: Sequence[Any] = (),
         share: Share | None = None,
+        whole_epochs: bool = True,
     ) -> None:
-        self._steps_per_epoch, self._schedule = steps_per_epoch, schedule
-        self._done = EpochCounter()
-        self.steps = 0
-        """Number of steps in the current epoch."""
-        self._check_schedule(job_epochs())
-        self._loop = Loop(model, *kept, *loaders, self._done, samples=samples, evaluate=evaluate, share=share)
+        self._schedule = schedule
+        self._check_schedule(job_epochs(), TaskRefusedError)
+        kept = with_schedules(kept, None if schedule is None else schedule[1])
+        super().__init__(model, *kept, samples=samples, evaluate=evaluate, share=share, whole_epochs=whole_epochs)
 
     def __iter__(self) -> Iterator[int]:
-        for epoch in self._loop:
-            self._check_schedule(self._done.epochs + self._loop.fraction)  # a job can be extended while it runs
-            self.steps = self._done.steps_for(self._loop.fraction, self._steps_per_epoch)
+        for epoch in super().__iter__():
+            # A job can be extended while it runs. A restart then gives the script the new length.
+            self._check_schedule(self.trained + self.fraction, TaskSetupError)
             yield epoch
 
-    @property
-    def partial(self) -> bool:
-        """Whether the current epoch ends before the data does."""
-        return self.steps < self._steps_per_epoch
-
-    @property
-    def whole_epochs(self) -> int:
-        """The number of whole epochs that the earlier ones add up to."""
-        return self._done.whole_epochs
-
-    @property
-    def completes_epoch(self) -> bool:
-        """Whether the current epoch increases `whole_epochs`."""
-        return self._done.completes_epoch(self._loop.fraction)
-
-    def report(self, done: float) -> bool:
-        """Report the fraction of the current epoch that is done, and return whether the result is still wanted."""
-        return bool(self._loop.report(done))
-
-    def end_epoch(self, loss: float | None) -> None:
-        """Count the current epoch, and report its mean training loss."""
-        self._done.add(self._loop.fraction, self.steps)
-        self._loop.log(loss=loss)
-
-    def _check_schedule(self, epochs: float) -> None:
+    def _check_schedule(self, epochs: float, error: type[TaskSetupError]) -> None:
         if self._schedule is not None and 0 <= self._schedule[1] < epochs - ROUNDING:
             option, length = self._schedule
-            raise TaskSetupError(
+            raise error(
                 f"the job has {epochs:g} epochs, but the learning rate schedule is made for {length:g}; "
                 f"set {option} to {math.ceil(epochs - ROUNDING)} and make the schedule as long, or reduce spec.rounds"
             )

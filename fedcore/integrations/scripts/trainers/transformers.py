@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+import torch
 from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.trainer_pt_utils import find_batch_size
@@ -21,6 +23,7 @@ from fedcore.integrations.scripts.trainers.training import (
     own_folder,
     refuse,
     require,
+    weighted,
 )
 from fedcore.metrics import ratio
 from fedcore.tasks import Evaluated
@@ -33,7 +36,7 @@ _TIMINGS = ("runtime", "samples_per_second", "steps_per_second", "model_preparat
 
 def federate(trainer: Any, share: Share | None) -> None:
     """Make ``trainer.train()`` take part in the job."""
-    require("transformers", trainer, "_run_epoch", "_loss_shifts_labels")
+    require("transformers", trainer, "_run_epoch", "_load_rng_state", "_loss_shifts_labels")
     trainer.args.output_dir = own_folder(trainer.args.output_dir)
     train = trainer.train
 
@@ -74,7 +77,9 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         self._trainer, self._schedule, self._share = trainer, schedule, share
         self._run_epoch, self._training_step = trainer._run_epoch, trainer.training_step
         self._loss: Any = 0.0
-        self._steps = 0
+        self._wanted = True
+        self._first_step = self._last_step = 0
+        """The values of ``global_step`` before and after the current epoch, or fraction of one."""
 
     def run(self, **arguments: Any) -> None:
         trainer = self._trainer
@@ -84,18 +89,40 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             [part for part in kept if part is not None],
             share=self._share,
             samples=trainer.num_examples(arguments["train_dataloader"]),
-            steps_per_epoch=arguments["num_update_steps_per_epoch"],
             schedule=self._schedule,
             evaluate=None if trainer.eval_dataset is None else self._evaluate,
+            whole_epochs=False,
         )
-        for count, epoch in enumerate(self._training):
-            if count:
-                trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
-            self._loss, self._steps = 0.0, 0
-            self._run_epoch(**{**arguments, "epoch": epoch})  # the epoch seeds the order of the data
-            refuse(trainer.control.should_training_stop, "a callback that stops the training", EARLY_STOPPING)
-            self._training.end_epoch(float(self._loss) / self._steps)
+        steps_per_epoch, has_begun = arguments["num_update_steps_per_epoch"], True
+        for _ in self._training:
+            self._loss, self._first_step, self._wanted = 0.0, trainer.state.global_step, True
+            # Rounding each fraction on its own would add up to more steps than the schedule has.
+            self._last_step = max(round((self._training.trained + self._training.fraction) * steps_per_epoch), self._first_step + 1)
+            while self._wanted and trainer.state.global_step < self._last_step:
+                if not has_begun and trainer.state.global_step % steps_per_epoch == 0:
+                    trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+                has_begun = False
+                self._continue_epoch(steps_per_epoch, arguments)
+                refuse(trainer.control.should_training_stop, "a callback that stops the training", EARLY_STOPPING)
+            self._training.log(loss=float(self._loss) / (trainer.state.global_step - self._first_step))
         trainer.control.should_training_stop = True
+
+    def _continue_epoch(self, steps_per_epoch: int, arguments: dict[str, Any]) -> None:
+        """Train from the current step to the end of its epoch, or to the last step. The Trainer skips batches as after a checkpoint."""
+        trainer = self._trainer
+        epoch, done = divmod(trainer.state.global_step, steps_per_epoch)
+        arguments = {**arguments, "epoch": epoch}  # it seeds the order of the data
+        trainer.control.should_epoch_stop = False
+        with ExitStack() as stack:
+            if done:
+                batches, generator = done * trainer.args.gradient_accumulation_steps, torch.get_rng_state()
+                arguments |= {"epochs_trained": epoch, "steps_trained_in_current_epoch": batches, "resume_from_checkpoint": "job"}
+                stack.enter_context(patch.object(trainer.args, "ignore_data_skip", new=False))
+                # Starting the loader again draws a seed, which would change the dropout masks.
+                stack.enter_context(patch.object(trainer, "_load_rng_state", lambda _checkpoint: torch.set_rng_state(generator)))
+            if self._last_step < (epoch + 1) * steps_per_epoch:
+                stack.enter_context(patch.object(trainer.callback_handler, "on_epoch_end", lambda _args, _state, control: control))
+            self._run_epoch(**arguments)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         loss = self._training_step(*args, **kwargs)
@@ -103,10 +130,10 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         return loss
 
     def on_step_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._steps += 1
         if state.global_step >= state.max_steps:
             control.should_training_stop = False  # the job decides
-        if not self._training.report(self._steps / self._training.steps) or self._steps == self._training.steps:
+        self._wanted = self._training.report((state.global_step - self._first_step) / (self._last_step - self._first_step))
+        if not self._wanted or state.global_step == self._last_step:
             control.should_epoch_stop = True
 
     def state_dict(self) -> dict[str, int]:
@@ -122,7 +149,11 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         data = self._trainer.eval_dataset
         parts = {f"{name}_": part for name, part in data.items()} if isinstance(data, dict) else {"": data}
         results = {prefix: self._evaluate_on(part) for prefix, part in parts.items()}
-        metrics = {prefix + name: value for prefix, (_, values) in results.items() for name, value in values.items()}
+        metrics = {
+            prefix + name: value
+            for prefix, (samples, values) in results.items()
+            for name, value in (weighted(values, samples) if prefix else values).items()
+        }
         return Evaluated(sum(samples for samples, _ in results.values()), metrics)
 
     def _evaluate_on(self, data: Any) -> tuple[int, dict[str, Any]]:
