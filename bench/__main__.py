@@ -20,6 +20,7 @@ from bench.memory import measure_memory, measure_soak
 from bench.resume import measure_resume
 from bench.round import measure_round
 from bench.scale import measure_scale
+from bench.script_memory import measure_script_memory
 from bench.soak.study import measure_study
 from bench.start import measure_start
 from bench.table import write_table
@@ -155,6 +156,11 @@ def parser() -> argparse.ArgumentParser:
     worker = benches.add_parser("worker-memory", help="peak memory of a PyTorch worker, relative to training without FedCore")
     worker.add_argument("--mb", type=float, default=200.0, help="size of the model in MB (200)")
 
+    script = benches.add_parser("script-memory", help="peak memory of a script and its worker, relative to the script alone; needs Linux")
+    script.add_argument("--sgd-mb", type=float, default=400.0, help="size in MB of the model that SGD trains (400)")
+    script.add_argument("--adamw-mb", type=float, default=100.0, help="size in MB of the model that AdamW trains (100)")
+    script.add_argument("--against", type=Path, metavar="CHECKOUT", help="also compare the duration of a round with another checkout")
+
     workload = benches.add_parser("workload", help="how evenly updates arrive with each workload policy")
     workload.add_argument("--task", choices=TASKS, default="steady", help="steady: fixed times per batch; numpy: real training")
     workload.add_argument("--rounds", type=int, default=12)
@@ -240,6 +246,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.worker_memory import measure_worker_memory  # imports PyTorch, which takes seconds
 
             return measure_worker_memory(given.mb)
+        case "script-memory":
+            return measure_script_memory(given.sgd_mb, given.adamw_mb, given.against)
         case "workload":
             return measure_workload(given.task, given.rounds, given.repeats)
         case _:

@@ -76,15 +76,7 @@ class WeightsFile:
             A tensor has an unsupported dtype, or a role is invalid.
         """
         given = {name: np.asarray(value) for name, value in weights.items()}
-        tensors = [Tensor(name, _safetensors_dtype(name, value), value.shape, 0, 0) for name, value in given.items()]
-        # The widest first, so that each tensor is aligned in memory.
-        tensors.sort(key=lambda tensor: (-DTYPE_BITS[tensor.dtype], tensor.dtype, tensor.name))
-        layout = Layout((), 0, 0).replaced(tensors, names=given)
-        header = layout.encode(None if roles is None else {ROLES_KEY: json.dumps(dict(roles))})
-        try:
-            Layout.from_header(header)
-        except InvalidHeaderError as error:
-            raise WeightsMismatchError(str(error)) from None
+        layout, header = encode_header(given, roles)
         if buffer is None or len(buffer) != len(header) + layout.data_bytes:
             buffer = bytearray(len(header) + layout.data_bytes)  # filled in place: a second copy of a large model may not fit
         buffer[: len(header)] = header
@@ -206,6 +198,20 @@ class WeightsFile:
             return np.empty(tensor.shape, dtype)
         start = self._layout.header_bytes + tensor.offset
         return np.frombuffer(self._buffer, dtype, tensor.values, start).reshape(tensor.shape)
+
+
+def encode_header(weights: Weights, roles: Mapping[str, str] | None = None) -> tuple[Layout, bytes]:
+    """Return the places of arrays in a new file that keeps their shapes and dtypes, and its header. Raises like `WeightsFile.encode`."""
+    tensors = [Tensor(name, _safetensors_dtype(name, value), value.shape, 0, 0) for name, value in weights.items()]
+    # The widest first, so that each tensor is aligned in memory.
+    tensors.sort(key=lambda tensor: (-DTYPE_BITS[tensor.dtype], tensor.dtype, tensor.name))
+    layout = Layout((), 0, 0).replaced(tensors, names=weights)
+    header = layout.encode(None if roles is None else {ROLES_KEY: json.dumps(dict(roles))})
+    try:
+        Layout.from_header(header)
+    except InvalidHeaderError as error:
+        raise WeightsMismatchError(str(error)) from None
+    return layout, header
 
 
 def _safetensors_dtype(name: str, value: Array) -> str:

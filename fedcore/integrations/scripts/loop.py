@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import threading
@@ -10,12 +11,14 @@ from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from xxhash import xxh3_128
 
+from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
 from fedcore.integrations.scripts.schedules import has_length, with_schedules
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 ROUNDING = 1e-6
 """Tolerance for sums of fractions of epochs."""
 _REPORT_SECONDS = 0.1
+_MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # other C libraries have none
 _SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args"
 
 
@@ -174,7 +178,8 @@ class Loop:
             raise TaskRefusedError("a script can have only one federated training")
         self._connection, self._compares = _process.connection, _process.job.processes > 1
         self._index, self._model = _process.job.index, wrap_model(model, share, objects)
-        self._state = ClientState([self, self._model, *objects])
+        self._files = ScriptFiles(Path(_process.job.files))
+        self._state = ClientState([self, self._model, *objects], self._files)
         self._samples, self._evaluate, self._whole_epochs = samples, evaluate, whole_epochs
         self._logged: defaultdict[str, list[float]] = defaultdict(list)
         self._wanted = True
@@ -197,17 +202,14 @@ class Loop:
                 command, argument = self._connection.recv()
             match command:
                 case ScriptCommand.LOAD:
-                    model.load(argument[0])
-                    self._state.load(argument[1])
-                    self._logged.clear()
-                    if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
-                        reseed("round", self._index, os.environ.get("RANK"), inputs=argument)
+                    self._load(argument)
                 case ScriptCommand.EPOCH:
                     self.fraction, self._wanted = argument, True
                     yield math.floor(self.trained + ROUNDING)
                     self.trained += self.fraction
                 case ScriptCommand.COLLECT:
-                    reply = self._snapshot(send_weights=argument)
+                    reply = self._snapshot()
+                    self._free_memory()  # for the worker, which now reads the weights
                 case ScriptCommand.EVALUATE:
                     reply = self._evaluation()
                 case ScriptCommand.FINISH:
@@ -246,13 +248,30 @@ class Loop:
         self.trained = state[0]
         self._samples = state[1] if self._samples is None else self._samples
 
-    def _snapshot(self, *, send_weights: bool = True) -> ScriptSnapshot:
+    def _load(self, state: bytes) -> None:
+        self._state.load(state)  # first, because an object's state may include the model
+        self._free_memory()
+        weights = self._files.read_weights(self._model.memory())
+        self._model.load(weights)
+        self._logged.clear()
+        if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
+            reseed("round", self._index, os.environ.get("RANK"), inputs=[weights, state])
+
+    def _free_memory(self) -> None:
+        """Drop the gradients, and let glibc return freed memory to the system. It would keep that of tensors up to 32 MB."""
+        self._model.drop_gradients()
+        if _MALLOC_TRIM is not None:
+            _MALLOC_TRIM(0)
+
+    def _snapshot(self) -> ScriptSnapshot:
         weights, digest = self._model.weights(), xxh3_128()
+        if not self._compares or os.environ["RANK"] == "0":
+            self._files.write_weights(weights)
         for name, array in weights.items():
             if self._compares and name not in self._model.roles:
                 digest.update(array.tobytes())
         metrics = {name: fmean(values) if all(map(math.isfinite, values)) else math.nan for name, values in self._logged.items()}
-        return ScriptSnapshot(weights if send_weights else None, self._state.save(), digest.hexdigest(), self._samples, metrics)
+        return ScriptSnapshot(self._state.save(), digest.hexdigest(), self._samples, metrics)
 
     def _evaluation(self) -> Evaluated:
         assert self._evaluate is not None

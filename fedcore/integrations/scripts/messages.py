@@ -1,16 +1,13 @@
 """What a worker and its script tell each other.
 
 Both are processes of one user, connected by a socket in a private folder, so the messages are pickled. Nothing from the network is.
+Weights are not part of any message; see `fedcore.integrations.scripts.files`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from fedcore.tasks.task import Weights
 
 JOB_VARIABLE = "FEDCORE_SCRIPT_JOB"
 """Environment variable with the `ScriptJob` as JSON."""
@@ -28,6 +25,8 @@ class ScriptJob:
     processes: int
     epochs: float | None
     """See `fedcore.tasks.Context.planned_epochs`."""
+    files: str
+    """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
     seed_secret: str = field(default="", repr=False)
     always_secret: bool = False
     """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""
@@ -36,10 +35,10 @@ class ScriptJob:
 class ScriptCommand(Enum):
     """From the worker, with one argument. The script answers each but ``STOP`` with a `ScriptReply`."""
 
-    LOAD = auto()  # the global model and the client state
+    LOAD = auto()  # the client state; the global model is in the file of weights
     EPOCH = auto()  # the fraction of an epoch to train
     STOP = auto()  # the current epoch is no longer needed
-    COLLECT = auto()  # whether to send the weights; answered with a `ScriptSnapshot`
+    COLLECT = auto()  # answered with a `ScriptSnapshot`; the first process writes the file of weights
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
 
@@ -58,8 +57,8 @@ class ScriptReply(Enum):
 class ScriptSnapshot:
     """One process of a script, before its first epoch or after a round."""
 
-    weights: Weights | None
     state: bytes
+    """See `fedcore.integrations.scripts.pickling.dump_state`."""
     digest: str
     """Hash of the trained weights, if there are other processes to compare it with."""
     samples: int | None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import random
 import sys
 from collections.abc import MutableMapping
@@ -12,11 +11,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.integrations.scripts.loaders import is_loader, loader_objects
+from fedcore.integrations.scripts.pickling import dump_state, load_state
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from fedcore.integrations.scripts.files import ScriptFiles
     from fedcore.tasks.task import Weights
     from fedcore.tasks.torch.sharing import Share
 
@@ -52,6 +53,13 @@ class ScriptModel:
                 own[name][...] = array
         else:
             self._model.load_state_dict(weights)
+
+    def memory(self) -> Weights:
+        """Return the arrays that may be overwritten with the values for `load`, with the shapes and dtypes of `weights`."""
+        return {}
+
+    def drop_gradients(self) -> None:
+        """Free the gradients, if the model has any."""
 
     def evaluating(self) -> AbstractContextManager[object]:
         """Return the context in which the model is evaluated."""
@@ -92,7 +100,8 @@ class ClientState:
         The state of an object cannot be read.
     """
 
-    def __init__(self, objects: Sequence[Any]) -> None:
+    def __init__(self, objects: Sequence[Any], files: ScriptFiles) -> None:
+        self._files = files
         self._parts = [part for one in objects for part in _parts(one)]
         self._parts += [_Part(random.getstate, random.setstate), _Part(np.random.get_state, np.random.set_state)]
         if (torch := sys.modules.get("torch")) is not None:
@@ -102,11 +111,11 @@ class ClientState:
 
     def save(self) -> bytes:
         """Return the state."""
-        return pickle.dumps([part.get() for part in self._parts])
+        return dump_state([part.get() for part in self._parts], self._files)
 
     def load(self, saved: bytes) -> None:
         """Restore what `save` has returned."""
-        values = pickle.loads(saved)  # noqa: S301 - from the worker's private state directory
+        values = load_state(saved, self._files)
         if len(values) != len(self._parts):
             raise TaskSetupError("the script passes other objects to its loop than in earlier rounds; undo that, or start a new run")
         for part, value in zip(self._parts, values, strict=True):

@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
+from fedcore.integrations.scripts.pickling import state_file
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
@@ -36,6 +38,8 @@ _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 _MAX_PROCESSES = 64
 _ROUNDING = 1e-9
+_PREVIOUS_FILES = "previous-files"
+"""Key of the client state: the files of the state that it was trained from. A restarted coordinator may go back to that one."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -57,12 +61,19 @@ class ScriptTask:
         self._folder, self._state = folder, context.state
         argv = [path, *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", "")))]
         seed = random.getrandbits(63)  # the worker has seeded this generator
-        self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs)
+        files = context.state_dir.absolute() / ".fedcore" / "script"
+        files.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        files.mkdir(mode=0o700, exist_ok=True)
+        self._files = ScriptFiles(files)
+        self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs, str(files))
         if (secret := current_secret()) is not None:
             self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
         self._script: _Script | None = _Script(folder, self._job)
         self._description = self._script.descriptions[0]
         self._keep([one.snapshot for one in self._script.descriptions])
+        self._initial_files = self._state_files()
+        self._initial_weights = self._files.weights.open("rb")  # a mapping would stay in memory once it has been read
+        weakref.finalize(self, self._initial_weights.close)
         self.whole_epochs = self._description.whole_epochs
         """Whether the script cannot train a fraction of an epoch."""
 
@@ -76,7 +87,7 @@ class ScriptTask:
 
     def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - a script sets its own
         """Return the model as it was before the loop, with its shapes and dtypes."""
-        return dict(self._description.snapshot.weights or {})
+        return map_arrays(self._initial_weights)
 
     def roles(self) -> dict[str, str]:
         """Return the roles of frozen parameters and of buffers."""
@@ -89,6 +100,7 @@ class ScriptTask:
     def train(self, weights: Weights, work: Work) -> Trained:
         """Run the loop for the epochs of ``work``. ``weights`` and the result have the shapes and dtypes of `initial_weights`."""
         fractions, script = self._fractions(work.epochs), self._load(weights)
+        self._files.keep_only({*self._initial_files, *self._state_files(), *self._previous_files()})
         for position, fraction in enumerate(fractions):
 
             def report(done: float, start: int = position, part: float = fraction) -> None:
@@ -98,7 +110,9 @@ class ScriptTask:
             report(1)
             if work.superseded():
                 return Trained(weights, 1)
-        snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT, [rank == 0 for rank in range(self._job.processes)])
+        snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT)
+        trained = self._files.read_weights({})
+        self._files.weights.unlink()
         first = snapshots[0]
         if any(one.digest != first.digest for one in snapshots):
             raise TaskSetupError("the script's processes have trained different models; wrap the model in DistributedDataParallel")
@@ -106,7 +120,7 @@ class ScriptTask:
             raise TaskSetupError("the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call fedcore.log(samples=N)")
         self._keep(snapshots)
         metrics = {name: fmean(one.metrics[name] for one in snapshots if name in one.metrics) for name in first.metrics}
-        return Trained(first.weights or {}, first.samples, metrics.pop("loss", None), metrics)
+        return Trained(trained, first.samples, metrics.pop("loss", None), metrics)
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation of weights with the shapes and dtypes of `initial_weights`."""
@@ -119,14 +133,28 @@ class ScriptTask:
         script.finish()
 
     def _load(self, weights: Weights) -> _Script:
-        if len(self._state) != self._job.processes:
-            raise TaskSetupError(f"the script has {self._job.processes} processes, but had {len(self._state)} in earlier rounds")
+        if len(states := self._states()) != self._job.processes:
+            raise TaskSetupError(f"the script has {self._job.processes} processes, but had {len(states)} in earlier rounds")
         self._script = self._script or _Script(self._folder, self._job)
-        self._script.ask(ScriptCommand.LOAD, [(weights, self._state[f"rank-{rank}"].tobytes()) for rank in range(self._job.processes)])
+        self._files.write_weights(weights)
+        self._script.ask(ScriptCommand.LOAD, states)
+        self._files.weights.unlink()
         return self._script
 
     def _keep(self, snapshots: Sequence[ScriptSnapshot]) -> None:
+        self._state[_PREVIOUS_FILES] = np.frombuffer(json.dumps(self._state_files()).encode(), np.uint8)
         self._state.update({f"rank-{rank}": np.frombuffer(one.state, np.uint8) for rank, one in enumerate(snapshots)})
+
+    def _states(self) -> list[bytes]:
+        """Return the client state of each process."""
+        return [self._state[f"rank-{rank}"].tobytes() for rank in range(len(self._state.keys() - {_PREVIOUS_FILES}))]
+
+    def _state_files(self) -> list[str]:
+        return [state_file(state) for state in self._states()]
+
+    def _previous_files(self) -> list[str]:
+        names: list[str] = json.loads(self._state[_PREVIOUS_FILES].tobytes())
+        return names
 
     def _fractions(self, epochs: float) -> list[float]:
         whole = math.floor(epochs + _ROUNDING)

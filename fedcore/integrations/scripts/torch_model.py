@@ -11,7 +11,7 @@ from torch import nn
 from fedcore.integrations.scripts.state import ScriptModel
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
-from fedcore.tasks.torch.state import from_state, named_tensors, tensor_roles, to_array, to_state
+from fedcore.tasks.torch.state import named_tensors, tensor_roles, to_array, to_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,16 +41,23 @@ class TorchModel(ScriptModel):
 
         Raises
         ------
-        TaskSetupError
+        TaskRefusedError
             A frozen tensor has changed, so these tensors no longer describe the model.
         """
         self._frozen.check()
-        tensors = named_tensors(self._module)
-        return {name: to_array(tensors[name]) for name in self._sharing.sent}
+        return self._arrays(self._sharing.sent)
 
     def load(self, weights: Weights) -> None:
-        """Copy arrays with the names, shapes and dtypes of `weights` into the module, and drop its gradients."""
+        """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
         self._sharing.load(weights, {})
+
+    def memory(self) -> Weights:
+        """Return those of `weights` that share the module's memory, with their shapes and dtypes."""
+        tensors = {name: tensor for name, tensor in named_tensors(self._module).items() if tensor.is_cpu and tensor.dtype != torch.bfloat16}
+        return {name: to_array(tensors[name]) for name in self._sharing.sent if name in tensors}
+
+    def drop_gradients(self) -> None:
+        """Free the gradients."""
         self._module.zero_grad(set_to_none=True)
 
     def evaluating(self) -> AbstractContextManager[object]:
@@ -63,7 +70,7 @@ class TorchModel(ScriptModel):
         return {
             "training": [part.training for part in self._module.modules()],
             "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
-            "personal": dict(from_state(self._module, self._sharing.personal)),
+            "personal": self._arrays(self._sharing.personal),
         }
 
     def load_state_dict(self, state: Any) -> None:
@@ -74,6 +81,10 @@ class TorchModel(ScriptModel):
             parameter.requires_grad = requires_grad
         if state["personal"]:
             to_state(self._module, state["personal"], partial=True)
+
+    def _arrays(self, names: Sequence[str]) -> Weights:
+        tensors = named_tensors(self._module) if names else {}
+        return {name: to_array(tensors[name]) for name in names}
 
 
 def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> dict[str, str]:

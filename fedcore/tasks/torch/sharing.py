@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import xxhash
 from torch import Tensor, nn
 
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.torch.state import frozen_modules, hash_tensors, list_names, named_tensors, to_state
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class FrozenTensors:
         return xxhash.xxh3_128_hexdigest("".join(sorted(self._hashes.values())).encode()) if self._hashes else ""
 
     def check(self) -> None:
-        """Raise `TaskSetupError` with the names of the tensors that have changed, if any."""
+        """Raise `TaskRefusedError` with the names of the tensors that have changed, if any."""
         tensors, changed = named_tensors(self._module) if self._marks else {}, []
         for name, before in self._marks.items():
             if name not in tensors:
@@ -113,7 +113,7 @@ class FrozenTensors:
                 else:
                     changed.append(name)
         if changed:
-            raise TaskSetupError(
+            raise TaskRefusedError(
                 f"training has changed tensors that were frozen at the start, and so are not sent: {list_names(changed)}; "
                 'keep them frozen, or send them with share="all" or with patterns that match them'
             )

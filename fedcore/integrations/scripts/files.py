@@ -1,0 +1,125 @@
+"""The safetensors files through which weights and large client state pass between a worker and its script.
+
+They are written from the arrays' own memory, and mapped or read straight into the model, so neither process makes a copy. A file is never
+modified: it is replaced or deleted, which leaves the arrays that map it intact.
+
+Weights are in a file only until the other process has opened it. A file with client state is named after its checksum, and the worker's
+snapshots (`fedcore.client.state`) hold that name. So rolling back a snapshot rolls back the file too.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import mmap
+import os
+from typing import TYPE_CHECKING, BinaryIO
+
+import numpy as np
+from xxhash import xxh3_128
+
+from fedcore._util.files.sync import sync_directory, sync_file
+from fedcore.aggregation.tensors.dtypes import DTYPES
+from fedcore.aggregation.tensors.errors import WeightsMismatchError
+from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
+from fedcore.aggregation.tensors.weights_file import encode_header
+from fedcore.tasks.errors import TaskSetupError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+    from pathlib import Path
+
+    from fedcore.aggregation.tensors.weights_file import Array
+    from fedcore.tasks.task import Weights
+
+_SUFFIX = ".safetensors"
+
+
+class ScriptFiles:
+    """The folder that a worker shares with its script."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.weights = folder / f"weights{_SUFFIX}"
+        """The model that is on its way from one process to the other."""
+
+    def write_weights(self, weights: Weights) -> None:
+        """Write arrays of any shape and supported dtype to `weights`."""
+        self.weights.unlink(missing_ok=True)
+        with self.weights.open("wb") as file:
+            file.writelines(_pieces(weights))
+
+    def read_weights(self, targets: Weights) -> Weights:
+        """Return the arrays of `weights`, with the shapes and dtypes that were written.
+
+        Those for which ``targets`` has a contiguous array of the same name, shape and dtype are read into it. The others are mapped.
+        """
+        with self.weights.open("rb") as file:
+            arrays, layout = map_arrays(file), _layout(file)
+            for name, target in targets.items():
+                if name in arrays and (target.shape, target.dtype) == (arrays[name].shape, arrays[name].dtype) and target.flags.carray:
+                    file.seek(layout.header_bytes + layout.tensor(name).offset)
+                    file.readinto(_bytes(target))
+                    arrays[name] = target
+        return arrays
+
+    def write_state(self, arrays: Weights) -> str:
+        """Store arrays of any shape and supported dtype durably, and return the name of their file."""
+        part, checksum = self.folder / f"{os.getpid()}{_SUFFIX}", xxh3_128()
+        with part.open("wb") as file:
+            for piece in _pieces(arrays):
+                checksum.update(piece)
+                file.write(piece)
+            file.flush()
+            sync_file(file.fileno())
+        path = part.replace(self.folder / f"{checksum.hexdigest()}{_SUFFIX}")
+        sync_directory(self.folder)
+        return path.name
+
+    def map_state(self, name: str) -> Weights:
+        """Return the arrays that `write_state` has stored under a name, with their shapes and dtypes.
+
+        Raises
+        ------
+        TaskSetupError
+            The file is missing or damaged.
+        """
+        path = self.folder / name
+        if path.exists():
+            with path.open("rb") as file:
+                if hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem:  # type: ignore[arg-type]  # it has hashlib's interface
+                    return map_arrays(file)
+        raise TaskSetupError("the script's client state is missing or damaged; restore the state directory", str(path))
+
+    def keep_only(self, names: Collection[str]) -> None:
+        """Delete all other files."""
+        for path in self.folder.glob(f"*{_SUFFIX}"):
+            if path.name not in names:
+                path.unlink()
+
+
+def map_arrays(file: BinaryIO) -> Weights:
+    """Return the arrays of an open file, with the stored shapes and dtypes. Writing to them does not change the file."""
+    memory, layout = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), _layout(file)
+    return {
+        tensor.name: np.ndarray(tensor.shape, DTYPES[tensor.dtype].numpy, memory, layout.header_bytes + tensor.offset)
+        for tensor in map(layout.tensor, layout.names)
+    }
+
+
+def _layout(file: BinaryIO) -> Layout:
+    size = header_size(os.pread(file.fileno(), PREFIX_BYTES, 0))
+    return Layout.from_header(os.pread(file.fileno(), size, 0))
+
+
+def _bytes(array: Array) -> memoryview:
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+def _pieces(arrays: Weights) -> Iterator[bytes | memoryview]:
+    try:
+        layout, header = encode_header(arrays)
+    except WeightsMismatchError as error:
+        raise TaskSetupError(str(error)) from None
+    yield header
+    for tensor in layout.tensors:
+        yield _bytes(arrays[tensor.name])

@@ -1,0 +1,91 @@
+"""Pickle a script's client state, but keep its large arrays and tensors in a file, because a pickle would copy them several times."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import sys
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from fedcore.integrations.scripts.files import ScriptFiles
+    from fedcore.tasks.task import Weights
+
+_MIN_BYTES = 16 << 10
+"""Smaller arrays stay in the pickle. The states of the random number generators do, so many scripts need no file."""
+
+
+def dump_state(state: object, files: ScriptFiles) -> bytes:
+    """Return a line with the name of the file that has the large arrays, or an empty line, and then the pickle."""
+    pickler = _StatePickler(stream := io.BytesIO())
+    pickler.dump(state)
+    return (files.write_state(pickler.arrays) if pickler.arrays else "").encode() + b"\n" + stream.getvalue()
+
+
+def load_state(saved: bytes, files: ScriptFiles) -> Any:
+    """Return the state that `dump_state` has saved. Raises like `ScriptFiles.map_state`."""
+    name = state_file(saved)
+    return _StateUnpickler(io.BytesIO(saved[len(name) + 1 :]), files.map_state(name) if name else {}).load()
+
+
+def state_file(saved: bytes) -> str:
+    """Return the name of the file that a result of `dump_state` refers to; an empty string if there is none."""
+    return saved[: saved.index(b"\n")].decode()
+
+
+class _Stored(NamedTuple):
+    """What the pickle has in place of an array, or of a tensor on ``device``."""
+
+    name: str
+    dtype: Any
+    shape: tuple[int, ...]
+    device: str | None
+
+
+class _StatePickler(pickle.Pickler):
+    def __init__(self, stream: io.BytesIO) -> None:
+        super().__init__(stream)
+        self.arrays: Weights = {}
+        self._seen: dict[int, tuple[_Stored, object]] = {}
+        """By the ID of a value, which stays valid because the value is kept too."""
+
+    def persistent_id(self, value: Any) -> _Stored | None:
+        if id(value) not in self._seen:
+            if (data := _large_bytes(value)) is None:
+                return None
+            device = None if isinstance(value, np.ndarray) else str(value.device)
+            stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape), device)
+            self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")  # so that it is aligned in the file
+            self._seen[id(value)] = stored, value
+        return self._seen[id(value)][0]
+
+
+class _StateUnpickler(pickle.Unpickler):
+    def __init__(self, stream: io.BytesIO, arrays: Weights) -> None:
+        super().__init__(stream)
+        self._arrays = arrays
+        self._loaded: dict[str, Any] = {}
+
+    def persistent_load(self, stored: _Stored) -> Any:
+        if stored.name not in self._loaded:
+            data = self._arrays[stored.name].view(np.uint8)
+            value = (data if stored.device is None else sys.modules["torch"].from_numpy(data)).view(stored.dtype).reshape(stored.shape)
+            self._loaded[stored.name] = value if stored.device is None else value.to(stored.device)
+        return self._loaded[stored.name]
+
+
+def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
+    """Return the memory of a large, contiguous array or tensor, or None for a value that these bytes would not describe."""
+    if type(value) is np.ndarray and value.nbytes >= _MIN_BYTES and value.dtype.kind in "biufc" and value.flags.c_contiguous:
+        return value.reshape(-1).view(np.uint8)
+    torch = sys.modules.get("torch")
+    if torch is None or type(value) is not torch.Tensor or value.layout is not torch.strided:
+        return None
+    if value.nbytes < _MIN_BYTES or not value.is_contiguous() or value.requires_grad or value.is_quantized or vars(value):
+        return None
+    data: NDArray[np.uint8] = value.cpu().reshape(-1).view(torch.uint8).numpy()
+    return data
