@@ -6,14 +6,14 @@ import time
 from tests.reference.compare import check_seed
 
 
-def main(arguments):
+def main(arguments, check=check_seed):
     if len(arguments) == 1:
-        check_seed(arguments[0])
+        check(arguments[0])
         return 0
     seeds, began, failed = range(*arguments), time.process_time(), 0
     for seed in seeds:
         try:
-            check_seed(seed)
+            check(seed)
         except Exception as error:  # noqa: BLE001 - list all seeds that fail
             failed += 1
             print(f"{seed}: {type(error).__name__}: {' '.join(str(error).split())[:200]}", flush=True)

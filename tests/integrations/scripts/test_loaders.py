@@ -1,0 +1,33 @@
+"""The sample counts of loaders. The random scripts in tests/reference/scripts cover the usual samplers in a job."""
+
+import pytest
+
+from fedcore.integrations.scripts.loaders import loader_samples
+
+data = pytest.importorskip("torch.utils.data")
+pytestmark = pytest.mark.torch
+
+
+class Stream(data.IterableDataset):
+    def __iter__(self):
+        return iter(range(5))
+
+
+def distributed():
+    return data.DataLoader(range(10), 2, sampler=data.DistributedSampler(range(10), num_replicas=2, rank=0))
+
+
+@pytest.mark.parametrize(
+    ("loader", "options", "samples"),
+    [
+        pytest.param(data.DataLoader(range(10), 4), {"batches": 2}, 8, id="the first batches"),
+        pytest.param(data.DataLoader(range(10), 4), {"batches": 3}, 10, id="a short last batch"),
+        pytest.param(data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]), {}, 4, id="a list of batches"),
+        pytest.param(data.DataLoader(range(10), batch_sampler=[[0], [1, 2, 3]]), {"batches": 1}, 1, id="the first of a list of batches"),
+        pytest.param(distributed(), {}, 5, id="the shard of one rank"),
+        pytest.param(distributed(), {"all_ranks": True}, 10, id="the shards of all ranks"),
+        pytest.param(data.DataLoader(Stream(), 2), {}, None, id="no length"),
+    ],
+)
+def test_loader_samples(loader, options, samples):
+    assert loader_samples(loader, **options) == samples

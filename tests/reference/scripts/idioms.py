@@ -1,0 +1,180 @@
+"""Draw a small PyTorch script from ordinary idioms, and a job for it."""
+
+import random
+from dataclasses import dataclass
+from textwrap import indent
+
+from tests.reference.jobs import Faults, Scenario
+
+SHORT_RUN = range(50)
+LONG_RUN = range(2000)
+RATE = 0.03
+
+_LOADERS = {
+    "in order": "DataLoader(Subset(data, rows), 4)",
+    "shuffled": "DataLoader(Subset(data, rows), 4, shuffle=True)",
+    "own generator": "DataLoader(Subset(data, rows), 4, shuffle=True, generator=generator)",
+    "sampler": "DataLoader(data, 4, sampler=SubsetRandomSampler(rows))",
+    "shorter epoch": "DataLoader(data, 4, sampler=RandomSampler(data, num_samples=len(rows), generator=generator))",
+    "batch sampler": "DataLoader(data, batch_sampler=BatchSampler(SubsetRandomSampler(rows, generator), 4, drop_last=False))",
+    "batches as items": "DataLoader(data, None, sampler=BatchSampler(SubsetRandomSampler(rows), 4, drop_last=False))",
+    "own batch sampler": "DataLoader(data, batch_sampler=Buckets())",
+}
+_OPTIMIZERS = {"SGD": f"SGD(trained, {RATE}, momentum=0.9)", "AdamW": f"AdamW(trained, {RATE})"}
+_SCHEDULERS = {
+    "none": "",
+    "by hand": "",
+    "plateau": "ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.2)",
+    "step": "StepLR(optimizer, 2, 0.7)",
+    "linear": "LinearLR(optimizer, 1.0, 0.0, total_iters=LENGTH)",
+    "cosine": "CosineAnnealingLR(optimizer, LENGTH)",
+    "lambda": "LambdaLR(optimizer, lambda step: 1 - step / LENGTH)",
+    "one cycle": f"OneCycleLR(optimizer, {RATE}, total_steps=LENGTH + 1)",
+    "sequential": "SequentialLR(optimizer, [LinearLR(optimizer, 0.5, total_iters=1), CosineAnnealingLR(optimizer, LENGTH)], [1])",
+    "chained": "ChainedScheduler([ExponentialLR(optimizer, 0.9), PolynomialLR(optimizer, LENGTH, 2)])",
+    "two": "ExponentialLR(optimizer, 0.9), CosineAnnealingLR(optimizer, LENGTH)",
+}
+IDIOMS = {
+    "loader": [*_LOADERS],
+    "optimizer": [*_OPTIMIZERS],
+    "scheduler": [*_SCHEDULERS],
+    "interval": ["epoch", "step"],
+    "accumulation": [1, 3, 8],
+    "layer": ["Identity()", "BatchNorm1d(3)", "Dropout(0.2)"],
+    "tied": [False, True],
+    "freezing": ["never", "always", "at first", "later"],
+    "ema": ["none", "beside the model", "in the model"],
+    "noise": [False, True],
+    "evaluates": [False, True],
+}
+_IMPORTS = """\
+import copy, math, random, sys
+import numpy as np
+import torch
+from torch import nn
+from torch.optim import SGD, AdamW
+from torch.optim.lr_scheduler import *
+from torch.utils.data import *
+"""
+_DATA = """\
+random.seed(INDEX), np.random.seed(INDEX), torch.manual_seed(INDEX + 1)
+x = torch.randn(24, 3, dtype=DTYPE) + INDEX
+data, rows, generator = TensorDataset(x, x.sin()), list(range(10 + 4 * INDEX)), torch.Generator().manual_seed(INDEX)
+
+class Buckets:
+    def __len__(self):
+        return 3
+
+    def __iter__(self):
+        order = random.sample(rows, len(rows))
+        return iter([order[:2], order[2:7], order[7:]])
+
+def evaluate():
+    losses = [(model["net"](inputs) - targets).square().mean().item() for inputs, targets in DataLoader(data, 12)]
+    return {"samples": len(data), "loss": sum(losses) / 2}
+"""
+
+
+@dataclass(frozen=True)
+class Script:
+    """The parts of a script. They expect the variables ``INDEX`` and ``EPOCHS``."""
+
+    idioms: dict
+    setup: str
+    schedule: str
+    """Creates ``schedulers``, which are stepped ``PER_EPOCH`` times in each epoch."""
+    epoch: str
+    """The body of the loop. It leaves the mean loss in ``mean_loss``."""
+
+    def text(self):
+        """Return the file, which takes the worker's index and the number of epochs as arguments."""
+        evaluate = "evaluate" if self.idioms["evaluates"] else None
+        return (
+            f"import sys\nimport fedcore\n\nINDEX, EPOCHS = map(int, sys.argv[1:])\n{self.setup}{self.schedule}"
+            f"for epoch in fedcore.epochs(EPOCHS, model, *schedulers, optimizer, loader, *others, evaluate={evaluate}):\n"
+            f"{indent(self.epoch, '    ')}    fedcore.log(loss=mean_loss)\n"
+        )
+
+
+def draw(seed):
+    """Return a script and its job."""
+    rng = random.Random(seed)
+    idioms = {name: rng.choice(values) for name, values in IDIOMS.items()}
+    workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
+    # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
+    idioms["dtype"] = rng.choice(["float32", "float64"]) if workers == 1 else "float64"
+    spec = {
+        "rounds": rounds,
+        "workers.replicas": workers,
+        "workload.epochs": rng.randint(1, 3),
+        "quorum.percent": 66,
+        "quorum.graceSeconds": 5,  # a straggler needs up to 2 s to learn that its round has closed
+        "task.script.path": "train.py",
+        "task.script.args": ["{index}", "{epochs}"],
+    }
+    requests = range(2, 2 * workers * (rounds + 1))
+    faults = Faults(
+        worker_crashes=set(rng.sample(requests, rng.choice([0, 1, 2]))),
+        coordinator_crashes=set(rng.sample(requests, rng.choice([0, 0, 1]))),
+        first_rounds=rng.choice([0, rng.randrange(1, rounds)]),
+    )
+    if workers > 1 and rng.random() < 0.7:
+        faults.slow = {(rng.randrange(workers), rng.randrange(1, rounds)): 30.0}
+    return write(idioms), Scenario(seed, spec, faults, {}, is_random=True)
+
+
+def write(idioms):
+    """Return the script with these idioms."""
+    steps = f"math.ceil(len(loader) / {idioms['accumulation']})" if _by_step(idioms) else 1
+    schedule = f"PER_EPOCH = {steps}\nLENGTH = EPOCHS * PER_EPOCH\nschedulers = [{_SCHEDULERS[idioms['scheduler']]}]\n"
+    return Script(idioms, _IMPORTS + _setup(idioms), schedule, _epoch(idioms))
+
+
+def _by_step(idioms):
+    return idioms["interval"] == "step" and idioms["scheduler"] != "plateau"
+
+
+def _lines(*lines):
+    return "".join(f"{line}\n" for line in lines if line)
+
+
+def _setup(idioms):
+    return _lines(
+        f"DTYPE = torch.{idioms['dtype']}",
+        "torch.manual_seed(0)",
+        f"net = nn.Sequential(nn.Linear(3, 3), nn.{idioms['layer']}, nn.Tanh(), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 3)).to(DTYPE)",
+        idioms["tied"] and "net[5].weight = net[3].weight",
+        idioms["freezing"] in {"always", "at first"} and "net[0].requires_grad_(False)",
+        "model, others, trained = nn.ModuleDict({'net': net}), [], list(net.parameters())",
+        idioms["freezing"] == "always" and "trained = [parameter for parameter in trained if parameter.requires_grad]",
+        idioms["ema"] != "none" and "ema = copy.deepcopy(net).requires_grad_(False).eval()",
+        idioms["ema"] == "beside the model" and "others.append(ema)",
+        idioms["ema"] == "in the model" and "model['ema'] = ema",
+        _DATA,
+        f"loader = {_LOADERS[idioms['loader']]}",
+        f"optimizer = {_OPTIMIZERS[idioms['optimizer']]}",
+    )
+
+
+def _epoch(idioms):
+    has_ema, every = idioms["ema"] != "none", idioms["accumulation"]
+    return _lines(
+        idioms["freezing"] in {"at first", "later"} and f"if epoch == 1:\n    net[0].requires_grad_({idioms['freezing'] == 'at first'})",
+        idioms["scheduler"] == "by hand" and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
+        "total = 0.0",
+        "for step, (inputs, targets) in enumerate(loader, 1):",
+        idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
+        "    outputs = net(inputs)",
+        "    loss = (outputs - targets).square().mean()",
+        has_ema and "    loss = loss + (outputs - ema(inputs)).square().mean()",
+        f"    (loss / {every}).backward()",
+        "    total += loss.item()",
+        f"    if step % {every} == 0 or step == len(loader):",
+        "        optimizer.step()",
+        "        optimizer.zero_grad()",
+        _by_step(idioms) and "        for scheduler in schedulers:\n            scheduler.step()",
+        has_ema and "        for mean, parameter in zip(ema.parameters(), net.parameters()):",
+        has_ema and "            mean.lerp_(parameter.detach(), 0.1)",
+        "mean_loss = total / len(loader)",
+        not _by_step(idioms) and f"for scheduler in schedulers:\n    scheduler.step({'mean_loss' * (idioms['scheduler'] == 'plateau')})",
+    )

@@ -1,0 +1,59 @@
+"""Measure how much the random scripts detect: ``python -m tests.reference.scripts.mutations`` puts former bugs back, one at a time.
+
+Each bug goes into a temporary copy of the package, and the scripts of ``make test`` run until one of them differs from the reference.
+"""
+
+import sys
+
+from tests.reference.scripts.idioms import SHORT_RUN
+from tests.support.mutations import report, run_mutated
+
+_SCRIPTS = "integrations/scripts"
+_FRACTIONS = f"{_SCRIPTS}/loop.py", "whole_epochs: bool = True", "whole_epochs: bool = False"
+MUTATIONS = {
+    "a straggler's loader ends early": [
+        _FRACTIONS,
+        (
+            f"{_SCRIPTS}/loop.py",
+            "        yield epoch\n",
+            """\
+        own, batches = type(loader), max(1, round(_process.loop.fraction * len(loader)))
+        loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
+        yield epoch
+        loader.__class__ = own
+""",
+        ),
+    ],
+    "the coordinator records a fraction, and the script rounds it up": [_FRACTIONS],
+    "a continued run restores the old length of a schedule": [(f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")],
+    "requires_grad is not restored": [(f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")],
+    "a batch sampler counts the whole dataset": [
+        (f"{_SCRIPTS}/loaders.py", 'if _is(data, "IterableDataset") or', "if not loader.batch_size or")
+    ],
+    "the generator of a batch sampler is not restored": [
+        (
+            f"{_SCRIPTS}/loaders.py",
+            '"generator", None) for one in (loader, *samplers)',
+            '"generator", None) for one in (loader, loader.sampler)',
+        )
+    ],
+}
+"""For each bug, its replacements: the file, the correct text, and the wrong one."""
+_FIRST_DIFFERENCE = f"""
+from tests.reference.scripts.compare import check_seed
+for seed in {SHORT_RUN}:
+    try:
+        check_seed(seed)
+    except AssertionError as error:
+        print(f"seed {{seed}}: {{' '.join(str(error).split())[:100]}}")
+        break
+"""
+
+
+def find(bug):
+    """Return the first difference that the random scripts show with a bug, or an empty string."""
+    return run_mutated(MUTATIONS[bug], _FIRST_DIFFERENCE).strip()
+
+
+if __name__ == "__main__":
+    sys.exit(report(MUTATIONS, find))

@@ -1,0 +1,88 @@
+"""Random scripts give the result of the reference. ``python -m tests.reference.scripts SEED`` replays one."""
+
+import pytest
+
+from tests.reference.jobs import Faults, Scenario
+from tests.reference.scripts.idioms import IDIOMS, LONG_RUN, SHORT_RUN, draw, write
+from tests.reference.scripts.mutations import MUTATIONS, find
+from tests.support.mutations import REPOSITORY
+
+pytest.importorskip("torch")
+
+from tests.reference.scripts.compare import check, check_seed
+from tests.reference.scripts.threads import run_script
+
+pytestmark = pytest.mark.torch
+
+_BATCH = 100
+_PLAIN = {name: values[0] for name, values in IDIOMS.items()} | {"dtype": "float64"}
+_LINEAR_DECAY = """
+import sys, torch, fedcore
+
+epochs, model = int(sys.argv[2]), torch.nn.ParameterDict({"sum": torch.zeros(1)})
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=epochs)
+for epoch in fedcore.epochs(epochs, model, optimizer, scheduler, samples=10):
+    optimizer.zero_grad()
+    (-model["sum"]).backward()
+    optimizer.step()
+    scheduler.step()
+"""
+
+
+def job(options, **faults):
+    script = {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
+    return Scenario(0, {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options}, Faults(**faults), {})
+
+
+@pytest.mark.parametrize("seed", SHORT_RUN)
+def test_script_equals_the_reference(seed):
+    check_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
+def test_many_scripts_equal_the_reference(first):
+    for seed in range(first, first + _BATCH):
+        check_seed(seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", MUTATIONS)
+def test_the_short_run_finds_a_former_bug(bug):
+    assert find(bug)
+
+
+@pytest.mark.parametrize("bug", MUTATIONS)
+def test_a_former_bug_can_still_be_put_back(bug):
+    for file, correct, _ in MUTATIONS[bug]:
+        assert (REPOSITORY / "fedcore" / file).read_text().count(correct) == 1
+
+
+def test_the_short_run_has_every_idiom():
+    scripts = [draw(seed)[0] for seed in SHORT_RUN]
+    assert {name: {script.idioms[name] for script in scripts} for name in IDIOMS} == {name: {*values} for name, values in IDIOMS.items()}
+
+
+def test_a_straggler_trains_fewer_whole_epochs():
+    options = {"rounds": 3, "workers.replicas": 3, "quorum.percent": 66, "quorum.graceSeconds": 5, "workload.epochs": 3}
+    scenario = job(options, slow={(2, 1): 30.0})
+    epochs = check(write(_PLAIN | {"accumulation": 8}), scenario)
+    assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [[3, 3, 3], [3, 3, 3], [None, 1, 1]]
+
+
+def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path):
+    assert run_script(_LINEAR_DECAY, job({}, first_rounds=2), tmp_path).record.model["sum"] == pytest.approx([1 + 0.5 + 0.5 + 0.25])
+
+
+@pytest.mark.parametrize(
+    ("ending", "epochs", "advice"),
+    [
+        pytest.param("", 0.25, "define a shorter epoch through a sampler", id="a fraction of an epoch"),
+        pytest.param("    if epoch == 2:\n        break\n", 1, "remove the break", id="break"),
+    ],
+)
+def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epochs, advice):
+    summary = run_script(_LINEAR_DECAY + ending, job({"workload.epochs": epochs}), tmp_path).record.summary
+    assert summary["reason"] == "NonRetryableExit"
+    assert advice in summary["message"]

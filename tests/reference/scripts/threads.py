@@ -1,0 +1,155 @@
+"""Run a job whose scripts are threads instead of processes, each of which would spend seconds on importing PyTorch.
+
+The worker, its socket, the messages and the script's entry point are the real ones. A script runs only while its worker waits for it, and
+the harness runs one worker at a time. So the scripts can share the global generators: each gets its own state back with its next command.
+"""
+
+import os
+import random
+import socket
+import sys
+import threading
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from fedcore.integrations.scripts import loop, main, task
+from fedcore.tasks.errors import TaskRefusedError
+from tests.reference import task as reference_task
+from tests.reference.harness import Record, run_job
+
+
+def get_generators():
+    return random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002 - scripts draw from it
+
+
+def set_generators(states):
+    random.setstate(states[0])
+    np.random.set_state(states[1])  # noqa: NPY002 - as above
+    torch.set_rng_state(states[2])
+
+
+@dataclass
+class Outcome:
+    record: Record | None = None
+    finished: dict = field(default_factory=dict)
+    """The variables of each script that has run to its end, by the index of its worker."""
+    refusals: list = field(default_factory=list)
+
+
+class _PerThread(threading.local):
+    """Stands in for the state that `loop` keeps for its process."""
+
+    job = connection = loop = None
+
+
+class _ScriptConnection(Connection):
+    """The script's end of the socket. The script exits when the worker ends it."""
+
+    def send(self, message):
+        self._generators = get_generators()
+        with suppress(OSError):
+            super().send(message)
+
+    def recv(self):
+        try:
+            message = super().recv()
+        except (EOFError, OSError):
+            raise SystemExit from None
+        set_generators(self._generators)
+        return message
+
+
+class _ScriptThread(threading.Thread):
+    """Stands in for `subprocess.Popen`."""
+
+    def __init__(self, environment):
+        super().__init__(daemon=True)
+        self._socket, self._connection = socket.socket(socket.AF_UNIX), None
+        self.stdin, self.returncode = SimpleNamespace(close=self.kill), 1
+        os.environ[main.JOB_VARIABLE] = environment[main.JOB_VARIABLE]
+        self.start()
+
+    def run(self):
+        with self._socket, suppress(SystemExit):
+            main.main()
+        self._connection.close()
+
+    def connect(self, address):
+        self._socket.connect(address)
+        self._connection = _ScriptConnection(os.dup(self._socket.fileno()))
+        return self._connection
+
+    def kill(self):
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def poll(self):
+        return None if self.is_alive() else self.returncode
+
+    def wait(self, _timeout=None):
+        if threading.current_thread() is not self:  # the garbage collector may end a script from any thread
+            self.join()
+
+
+@contextmanager
+def timed_training():
+    """Let the training of a script take virtual time, so that it can be a straggler. Yield the global model of each round."""
+    bases, train = {}, task.ScriptTask.train
+
+    def timed(script, weights, work):
+        bases[work.round] = {name: array.copy() for name, array in weights.items()}
+        reference_task.process.get().train(script._job.index, work)
+        return train(script, weights, work)
+
+    with patch.object(task.ScriptTask, "train", timed):
+        yield bases
+
+
+def run_script(text, scenario, folder):
+    """Run a script as a job in an empty folder."""
+    (folder / "train.py").write_text(text)
+    outcome, threads, code = Outcome(), [], compile(text, "train.py", "exec")
+
+    def start(_command, *, env, **_options):
+        threads.append(_ScriptThread(env))
+        return threads[-1]
+
+    def run_path(_path, run_name):
+        variables = {"__name__": run_name}
+        exec(code, variables)
+        outcome.finished[loop.current_job().index] = variables
+
+    def refuse(error, message, *detail, create=TaskRefusedError.__init__):
+        outcome.refusals.append(message)
+        create(error, message, *detail)
+
+    replacements = [
+        (task, "subprocess", SimpleNamespace(**vars(task.subprocess) | {"Popen": start})),
+        (TaskRefusedError, "__init__", refuse),
+        (main, "Client", lambda address, _family: threading.current_thread().connect(address)),
+        (main, "_end_with_worker", lambda: None),
+        (main, "runpy", SimpleNamespace(run_path=run_path)),
+        (loop, "_process", _PerThread()),
+        (loop, "on_progress", lambda _listener: None),
+        (sys, "argv", []),
+        (sys, "path", [str(Path(folder).resolve()), *map(os.path.abspath, sys.path)]),
+    ]
+    with ExitStack() as stack:
+        for replacement in replacements:
+            stack.enter_context(patch.object(*replacement))
+        stack.enter_context(chdir(folder))
+        stack.enter_context(timed_training())
+        try:
+            outcome.record = run_job(scenario, folder)
+        finally:
+            for thread in threads:
+                thread.kill()
+                thread.wait()
+    return outcome
