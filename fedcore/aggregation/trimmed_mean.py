@@ -116,7 +116,19 @@ class _TrimmedMean:
                 means = np.stack([self._mean(group, tensor.name, start, raw) for group in groups])
                 value = trimmed_mean(means, self._trim)
                 dtype.store(value if dtype.kind is DtypeKind.FLOAT else np.rint(value), raw)
+                self._keep_unanimous(tensor.name, start * dtype.size, raw)
                 yield MeanPiece(index, start, raw)
+
+    def _keep_unanimous(self, name: str, offset: int, result: Raw) -> None:
+        """Restore the values on which all updates agree. A mean of equal float64 or large int64 values can differ from them."""
+        buffer = np.empty_like(result)
+        pieces = (update.values(update.checked.layout.indices[name], offset, buffer) for update in self._updates)
+        first, unanimous = next(pieces).copy(), np.ones(len(result), bool)
+        for piece in pieces:
+            unanimous &= piece == first
+            if not unanimous.any():
+                return
+        result[unanimous] = first[unanimous]
 
     def _buckets(self) -> list[list[UpdateFile]]:
         """Shuffle the updates into buckets. The order depends only on the job's seed and the round, so a restart changes nothing."""

@@ -50,6 +50,12 @@ def test_integers_are_rounded(files):
     assert aggregate(files, [np.array([value, -value]) for value in (1, 2, 2, 3, 900)], {"group": "1"}).tolist() == [2, -2]
 
 
+@pytest.mark.parametrize("values", [np.append(np.random.default_rng(0).normal(size=1000), -0.0), np.array([2**62 + 1, -(2**55) - 1])])
+def test_values_that_no_update_changes_keep_their_bits(files, values):
+    updates = [np.append(values, index) for index in range(9)]
+    assert aggregate(files, updates, {})[:-1].tobytes() == values.tobytes()
+
+
 def test_without_updates_there_is_no_mean(files):
     with pytest.raises(NoUpdatesError):
         TRIMMED.begin(files.base({"w": np.zeros(1)}), {}).finish(lambda _: None)
