@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
-from fedcore.metrics.pooling import ClientMetrics
+from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.tasks.task import Evaluated
+    from fedcore.tasks.task import Evaluated, Trained
 
 _MAX_NAME_CHARS = 64
 
@@ -25,36 +25,42 @@ def read_evaluation(evaluated: Evaluated) -> ClientMetrics:
     """
     given = getattr(evaluated, "statistics", {})
     statistics = {str(name): statistic for name, statistic in given.items() if _is_name(str(name)) and statistic.is_valid}
-    values = read_values({name: value for name, value in evaluated.metrics.items() if name not in given})
-    for name in given:
-        if str(name) not in statistics:
-            _warn(name, "its predictions are not finite, or its name is invalid")
-        elif (value := given[name].value(MIN_SITE_SUPPORT)) is not None:
-            values[str(name)] = value
-    return ClientMetrics(int(evaluated.samples), values, statistics={name: one.to_text() for name, one in statistics.items()})
+    others = _read_values(
+        int(evaluated.samples), {name: one for name, one in {**evaluated.metrics, **given}.items() if str(name) not in statistics}
+    )
+    values = {name: value for name, statistic in statistics.items() if (value := statistic.value(MIN_SITE_SUPPORT)) is not None}
+    return others._replace(metrics=others.metrics | values, statistics={name: one.to_text() for name, one in statistics.items()})
 
 
-def read_values(given: Mapping[Any, Any]) -> dict[str, float]:
-    """Return the values that are finite numbers, and log a warning for each other one."""
-    values = {}
+def read_training(trained: Trained) -> ClientMetrics:
+    """Convert the loss and the metrics that a task's ``train`` has returned. A loss that is not finite counts as unknown."""
+    own, loss = _read_values(int(trained.samples), getattr(trained, "metrics", {})), _to_number(trained.loss)
+    return own if loss is None or not math.isfinite(loss) else own._replace(metrics=own.metrics | {LOSS: loss})
+
+
+def _read_values(samples: int, given: Mapping[Any, Any]) -> ClientMetrics:
+    """Sort values into finite and failed ones. Anything that is no number is left out with a warning."""
+    values, failed = {}, []
     for name, value in given.items():
         if not _is_name(str(name)):
             _warn(name, f"a name must have 1 to {_MAX_NAME_CHARS} printable characters")
-        elif (number := to_number(value)) is None:
-            _warn(name, f"it is {value if value is None or isinstance(value, float) else 'not a finite number'}")
-        else:
+        elif (number := _to_number(value)) is None:
+            _warn(name, "it is None" if value is None else "it is not a number")
+        elif math.isfinite(number):
             values[str(name)] = number
-    return values
+        else:
+            log_event("metric_failed", at="warning", name=str(name), value=str(number))
+            failed.append(str(name))
+    return ClientMetrics(samples, values, failed=tuple(sorted(failed)))
 
 
-def to_number(value: Any) -> float | None:
-    """Convert a number, a one-element tensor or a statistic to a float. Return None for other types and non-finite values."""
+def _to_number(value: Any) -> float | None:
+    """Convert a number, a one-element tensor or a statistic to a float, which is NaN if the statistic has failed. Otherwise return None."""
     if isinstance(value, Statistic):
-        return value.value()
+        return value.value() if value.is_valid else math.nan
     if not isinstance(value, str | bytes):
         with suppress(TypeError, ValueError, RuntimeError, OverflowError):
-            number = float(value.item() if hasattr(value, "item") else value)
-            return number if math.isfinite(number) else None
+            return float(value.item() if hasattr(value, "item") else value)
     return None
 
 

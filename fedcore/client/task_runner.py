@@ -17,10 +17,10 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
-from fedcore.client.metrics import read_evaluation, read_values, to_number
+from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.pooling import LOSS, ClientMetrics
+from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.protocol.strategy import DECLINED
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivateError, TaskRefusedError, TaskSetupError, describe_error
@@ -204,9 +204,8 @@ class TaskRunner:
         if trained is None:
             return report
         with self._user_code("training"):
-            metrics = read_values(getattr(trained, "metrics", {}))
-            metrics |= {} if (loss := to_number(trained.loss)) is None else {LOSS: loss}
-        return UpdateReport(**(report.model_dump(exclude_unset=True) | ClientMetrics(int(trained.samples), metrics).training_fields()))
+            training = read_training(trained)
+        return UpdateReport(**(report.model_dump(exclude_unset=True) | training.training_fields()))
 
     def _train(
         self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None, private: PrivateSteps | None = None

@@ -167,7 +167,8 @@ class Engine(Driver):
         if self.stage is Stage.FINISHING:
             away = self.dispatcher.final.away
             state.undelivered = tuple(site.name for site in self.spec.workers.sites if not away.isdisjoint(site.slots))
-            state.stop(*(state.early_success or EndRequest(EndReason.COMPLETED, "")))
+            failure = next(filter(None, (feature.check_end() for feature in self.dispatcher.features)), None)
+            state.stop(*(failure or state.early_success or EndRequest(EndReason.COMPLETED, "")))
             return
         if not self._is_evaluated:  # keep an evaluation from before a restart: fewer workers may have answered this time
             self._record_final_evaluation()

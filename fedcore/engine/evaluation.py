@@ -37,12 +37,13 @@ def summarize_evaluation(
     validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
     values, pooled, details = validation.pool()
     tested = test.pool()
+    own_names = {*values, *validation.failed}
     server = {
-        f"server_{name}" if name in values or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX)) else name: value
+        f"server_{name}" if name in own_names or (state.spec.workers.evaluators and name.startswith(TEST_PREFIX)) else name: value
         for name, value in state.server_metrics.items()
     }
     # Drop validation metrics named `test_*`: they would be mistaken for test-set results.
-    hidden = [name for name in (*values, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
+    hidden = [name for name in (*own_names, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
     event = VersionEvaluated(
         version=version,
         samples=validation.samples,
@@ -53,6 +54,7 @@ def summarize_evaluation(
         metrics=_merge(values, hidden, tested.values) | server,
         server=[*server] or None,
         metric_samples=_merge(find_partial(own.values(), values, pooled), hidden, find_partial(tests.values(), *tested[:2])) or None,
+        failed=[*_merge(dict.fromkeys(validation.failed), hidden, dict.fromkeys(test.failed))] or None,
         noisy=[name for name in values if name not in hidden and state.has_noisy_metrics] or None,
         pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
         details=_merge(details, hidden, tested.details) or None,

@@ -117,6 +117,10 @@ class Feature:
     def on_finished(self, worker: Worker, report: UpdateReport) -> None:
         """Observe a worker's report for its ``finish`` task."""
 
+    def check_end(self) -> EndRequest | None:
+        """Return an end request if the job should fail although it has done all of its work, else None."""
+        return None
+
     def retained(self) -> Sequence[int]:
         """Return the versions that must not be pruned from disk. A version can be added only while it is the newest."""
         return ()

@@ -1,6 +1,8 @@
 """The built-in metrics. Arguments are in scikit-learn's order, and may be arrays, lists or PyTorch tensors.
 
 Whether scores are logits or probabilities is never guessed: a function that needs ``from_logits`` raises an error without it.
+
+A statistic *fails* if the predictions are not numbers. The job then has no value of that metric for this model, whatever other sites find.
 """
 
 from __future__ import annotations
@@ -12,14 +14,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, ONE, score_bins
-from fedcore.metrics.statistic import UNDEFINED, Statistic
+from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, ONE, score_bins, tail_bins
+from fedcore.metrics.statistic import FAILED, Statistic
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
 IGNORED_LABEL = -100
-_MAX_LOGIT = 64.0
+_BIN_RANGES = np.arcsinh([0.0, 64.0, 2.0**20, np.finfo(np.float64).max])
+"""Between two of these, the bins of a histogram are evenly spaced in asinh(|logit|)."""
 
 
 # Means and sums
@@ -36,7 +39,7 @@ def mean(values: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        Their sum and their number. Undefined if a value is not finite.
+        Their sum and their number. It fails if a value is not finite.
 
     Raises
     ------
@@ -64,7 +67,7 @@ def ratio(numerator: float, denominator: float) -> Statistic:
     Returns
     -------
     Statistic
-        Both terms. Undefined if one is not finite.
+        Both terms. It fails if one is not finite.
 
     Examples
     --------
@@ -86,7 +89,7 @@ def total(value: float) -> Statistic:
     Returns
     -------
     Statistic
-        The number. Undefined if it is not finite.
+        The number. It fails if it is not finite.
 
     Examples
     --------
@@ -116,7 +119,7 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     Returns
     -------
     Statistic
-        The numbers of correct predictions and of samples. Undefined if a prediction is NaN.
+        The numbers of correct predictions and of samples. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -130,7 +133,7 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     0.75
     """
     decided = _decide(y_true, y_pred, from_logits=from_logits)
-    return UNDEFINED if decided is None else mean(decided.labels == decided.predicted)
+    return FAILED if decided is None else mean(decided.labels == decided.predicted)
 
 
 def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
@@ -151,7 +154,7 @@ def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None 
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -185,7 +188,7 @@ def recall(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = N
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -219,7 +222,7 @@ def f1(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None,
     Returns
     -------
     Statistic
-        The true positives, false positives and false negatives of each class. Undefined if a prediction is NaN.
+        The true positives, false positives and false negatives of each class. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -253,7 +256,7 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
     Returns
     -------
     Statistic
-        The counts. `Statistic.detail` returns the matrix; there is no single value. Undefined if a prediction is NaN.
+        The counts. `Statistic.detail` returns the matrix; there is no single value. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -267,7 +270,7 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
     [[1, 1], [0, 1]]
     """
     if (decided := _decide(y_true, y_pred, from_logits=from_logits)) is None:
-        return UNDEFINED
+        return FAILED
     classes = _count_classes("confusion_matrix", decided, num_classes)
     return _counts("confusion_matrix", classes, decided.labels * classes + decided.predicted)
 
@@ -275,8 +278,8 @@ def confusion_matrix(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool 
 def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
     """Compute the area under the ROC curve; for 3 to 64 classes, its one-vs-rest macro average.
 
-    Scores are counted in a histogram of their logits. For two classes it has 8,192 bins, which are 0.0012 wide around 0 and 0.036 at a
-    logit of 30. Records in one bin count as ties.
+    Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide around 0, 0.036 at a logit of 30, and
+    1.5% of the logit from 64 to a million. Coarser ones cover all larger values. Records in one bin count as ties.
 
     Parameters
     ----------
@@ -291,7 +294,7 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     Returns
     -------
     Statistic
-        The histogram. `Statistic.detail` returns the curve. Undefined if a score is NaN.
+        The histogram. `Statistic.detail` returns the curve. It fails if a score is NaN.
 
     Raises
     ------
@@ -327,7 +330,7 @@ def average_precision(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: boo
     Returns
     -------
     Statistic
-        A histogram with the bins of `roc_auc`. Undefined if a score is NaN.
+        A histogram with the bins of `roc_auc`. It fails if a score is NaN.
 
     Raises
     ------
@@ -362,7 +365,7 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     Returns
     -------
     Statistic
-        Sums for each bin. `Statistic.detail` returns the curve. Undefined if a score is NaN.
+        Sums for each bin. `Statistic.detail` returns the curve. It fails if a score is NaN.
 
     Raises
     ------
@@ -377,7 +380,7 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     """
     labels, scores = _flatten(y_true, y_score)
     if (logits := _class_logits(labels, scores, from_logits=from_logits)) is None:
-        return UNDEFINED
+        return FAILED
     is_binary = logits.shape[1] == 1
     outcomes = labels == (1 if is_binary else logits.argmax(1))
     if from_logits:
@@ -418,7 +421,7 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
     Returns
     -------
     Statistic
-        The sum of the scores and their number. Undefined if a prediction is NaN.
+        The sum of the scores and their number. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -432,7 +435,7 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
     0.5
     """
     if (decided := _decide(y_true, y_pred, from_logits=from_logits)) is None:
-        return UNDEFINED
+        return FAILED
     truth = _array(y_true)
     images = np.flatnonzero(truth != IGNORED_LABEL) // max(math.prod(truth.shape[1:]), 1)
     classes = int(max(decided.labels.max(initial=0), decided.predicted.max(initial=0))) + 1
@@ -458,7 +461,7 @@ def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the cross-entropies and the number of tokens. Undefined if that sum is not finite.
+        The sum of the cross-entropies and the number of tokens. It fails if that sum is not finite.
 
     Raises
     ------
@@ -494,7 +497,7 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the squared errors and their number. Undefined if a value is not finite.
+        The sum of the squared errors and their number. It fails if a value is not finite.
 
     Raises
     ------
@@ -522,7 +525,7 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the squared errors, and the moments of the targets. Undefined if a value is not finite.
+        The sum of the squared errors, and the moments of the targets. It fails if a value is not finite.
 
     Raises
     ------
@@ -539,11 +542,11 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     if truth.size != len(truth):
         raise MetricInputError(f"r2 takes one output, not the shape {truth.shape}; call it for each column")
     if not np.isfinite(truth).all():
-        return UNDEFINED
+        return FAILED
     origin = truth.flat[0] if truth.size else 0.0  # sums of deviations stay accurate if the values are far from 0
     shift, first, second = Fraction(origin), (truth - origin).sum(), np.square(truth - origin).sum()
     if not math.isfinite(second):
-        return UNDEFINED
+        return FAILED
     squares = Fraction(second) + 2 * shift * Fraction(first) + truth.size * shift**2
     return from_numbers("r2", np.square(truth - predicted).sum(), truth.size, Fraction(first) + truth.size * shift, squares)
 
@@ -653,11 +656,11 @@ def _class_logits(labels: NDArray[np.int64], scores: NDArray[Any], *, from_logit
 
 
 def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
-    """Return a statistic whose entries are these real numbers; an undefined one if any is not finite."""
+    """Return a statistic whose entries are these real numbers; a failed one if any is not finite."""
     try:
         entries = [round(number * ONE) if isinstance(number, Fraction) else round(math.ldexp(number, 192)) for number in numbers]
     except (OverflowError, ValueError):  # infinity or NaN
-        return UNDEFINED
+        return FAILED
     return Statistic(kind, 0, {index: entry for index, entry in enumerate(entries) if entry})
 
 
@@ -680,7 +683,7 @@ def _count_classes(kind: str, decided: _Decisions, given: int | None) -> int:
 def _count_by_class(kind: str, decided: _Decisions | None, num_classes: int | None) -> Statistic:
     """Count true positives, false positives and false negatives."""
     if decided is None:
-        return UNDEFINED
+        return FAILED
     labels, predicted, _ = decided
     wrong = labels != predicted
     indexes = np.concatenate([3 * labels[~wrong], 3 * predicted[wrong] + 1, 3 * labels[wrong] + 2])
@@ -688,12 +691,13 @@ def _count_by_class(kind: str, decided: _Decisions | None, num_classes: int | No
 
 
 def _histogram(kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None) -> Statistic:
-    """Count negatives and positives in bins that are evenly spaced in asinh(logit). Bins of probabilities would tie confident scores."""
+    """Count negatives and positives in bins that widen with the size of the logit. Bins of probabilities would tie confident scores."""
     labels, scores = _flatten(y_true, y_score)
     if (logits := _class_logits(labels, scores, from_logits=from_logits)) is None:
-        return UNDEFINED
+        return FAILED
     columns = np.arange(logits.shape[1])
     classes = max(len(columns), 2)
-    size = score_bins(classes)
-    bins = np.clip((np.arcsinh(logits) / math.asinh(_MAX_LOGIT) + 1) * (size / 2), 0, size - 1).astype(np.int64)
+    size, tail = score_bins(classes), tail_bins(classes)
+    distances = np.interp(np.arcsinh(np.abs(logits)), _BIN_RANGES, [0, size / 2 - tail, size / 2 - tail / 8, size / 2])
+    bins = np.minimum(size / 2 + np.copysign(distances, logits), size - 1).astype(np.int64)
     return _counts(kind, classes, 2 * (columns * size + bins) + (labels[:, None] == (1 if classes == 2 else columns)))

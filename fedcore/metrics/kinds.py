@@ -29,9 +29,14 @@ _MIN_DEVIATIONS = 4
 _CURVE_POINTS = 60
 
 
+def tail_bins(classes: int) -> int:
+    """Return the number of bins at each end of a class's histogram that are for logits beyond ±64."""
+    return 1536 // classes
+
+
 def score_bins(classes: int) -> int:
     """Return the number of bins in the histogram of each class. Two classes share one histogram."""
-    return 16384 // classes
+    return 16384 // classes + 2 * tail_bins(classes)
 
 
 def _quotient(entries: Entries, _classes: int) -> float:
@@ -175,6 +180,6 @@ KINDS = {
     "confusion_matrix": StatisticKind(lambda classes: classes**2, None, max_classes=128, detail=_confusion_matrix),
     "roc_auc": _ranked(_roc_auc, detail=partial(_curve, "roc")),
     "average_precision": _ranked(_average_precision, detail=partial(_curve, "precision_recall")),
-    "undefined": StatisticKind(lambda _: 0, None),
+    "failed": StatisticKind(lambda _: 0, None),
 }
-"""``undefined`` stands for predictions that are not numbers. Adding anything to it leaves it undefined."""
+"""``failed`` stands for predictions that are not numbers. Any sum that includes it is ``failed`` too."""

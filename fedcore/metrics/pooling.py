@@ -28,34 +28,45 @@ class ClientMetrics(NamedTuple):
     """The statistics of the metrics that can be pooled, as text."""
     clients: int = 0
     """Number of simulated clients."""
+    failed: tuple[str, ...] = ()
+    """Names of the metrics that were NaN or infinite at some client. They have neither a value nor a statistic."""
 
     @classmethod
     def of_evaluation(cls, report: UpdateReport) -> ClientMetrics:
         """Return the evaluation in a report."""
-        return cls(report.eval_samples, dict(report.metrics), dict(report.metric_samples), dict(report.statistics), report.eval_clients)
+        parts = dict(report.metrics), dict(report.metric_samples), dict(report.statistics)
+        return cls(report.eval_samples, *parts, report.eval_clients, report.failed_metrics)
 
     @classmethod
     def of_training(cls, report: UpdateReport) -> ClientMetrics:
         """Return the training loss and the other training metrics of a report."""
         loss = {} if report.train_loss is None else {LOSS: report.train_loss}
         loss_samples = {LOSS: report.loss_samples} if report.loss_samples else {}
-        return cls(report.samples, report.train_metrics | loss, report.train_metric_samples | loss_samples)
+        return cls(
+            report.samples, report.train_metrics | loss, report.train_metric_samples | loss_samples, failed=report.train_failed_metrics
+        )
 
     @property
     def is_empty(self) -> bool:
         """Whether it has no samples, or nothing was measured."""
-        return not (self.samples and (self.metrics or self.statistics))
+        return not (self.samples and (self.metrics or self.statistics or self.failed))
 
     def evaluation_fields(self) -> dict[str, Any]:
         """Return the members of a report that has this evaluation."""
-        means = {"metrics": self.metrics, "metric_samples": self.metric_samples or {}}
+        means = {"metrics": self.metrics, "metric_samples": self.metric_samples or {}, "failed_metrics": self.failed}
         return {"eval_samples": self.samples, **means, "statistics": self.statistics or {}, "eval_clients": self.clients}
 
     def training_fields(self) -> dict[str, Any]:
         """Return the members of a report that has these training metrics."""
         metrics, samples = dict(self.metrics), dict(self.metric_samples or {})
         loss = {"train_loss": metrics.pop(LOSS, None), "loss_samples": samples.pop(LOSS, None)}
-        return {"samples": self.samples, **loss, "train_metrics": metrics, "train_metric_samples": samples}
+        return {
+            "samples": self.samples,
+            **loss,
+            "train_metrics": metrics,
+            "train_metric_samples": samples,
+            "train_failed_metrics": self.failed,
+        }
 
     def as_one_site(self) -> ClientMetrics:
         """Return a copy whose values are those of the statistics, unless too few records are behind them."""
@@ -84,30 +95,35 @@ class PooledMetrics(NamedTuple):
 def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
     """Add the statistics of several clients, and average their values, weighted by the samples behind each.
 
-    A metric keeps its statistic only if all clients that report it have sent one of the same shape. Means that are not finite are left
-    out. Pass the clients in a fixed order, so that rounding does not depend on the order of arrival.
+    A metric keeps its statistic only if all clients that report it have sent one of the same shape. A metric that has failed at
+    one client fails for all, because the others' value would flatter the model. Pass the clients in a fixed order, so that rounding does
+    not depend on the order of arrival.
     """
     total = clients = 0
     weights: dict[str, int] = {}
     sums: dict[str, float] = {}
     texts: dict[str, list[str]] = {}
     only_value: set[str] = set()
+    failed: set[str] = set()
     for one in given:
         total, clients = total + one.samples, clients + one.clients
         for name, value in one.metrics.items() if one.samples else ():
             weight = min((one.metric_samples or {}).get(name, one.samples), one.samples)
             weights[name] = weights.get(name, 0) + weight
             sums[name] = sums.get(name, 0.0) + weight * value
+        failed.update(one.failed if one.samples else ())
         only_value |= one.metrics.keys() - (one.statistics or {}).keys()
         for name, text in (one.statistics or {}).items():
             texts.setdefault(name, []).append(text)
-    means = {name: sums[name] / weights[name] for name in sorted(sums) if math.isfinite(sums[name])}
+    failed.update(name for name in sums if not math.isfinite(sums[name]))
+    means = {name: sums[name] / weights[name] for name in sorted(sums.keys() - failed)}
     statistics = {
         name: add_statistics(map(Statistic.from_text, own)).to_text()
         for name, own in sorted(texts.items())
-        if name not in only_value and len({text.rpartition("/")[0] for text in own}) == 1
+        if name not in only_value | failed and len({text.rpartition("/")[0] for text in own}) == 1
     }
-    return ClientMetrics(total, means, {name: weights[name] for name in means if weights[name] < total}, statistics, clients)
+    partial = {name: weights[name] for name in means if weights[name] < total}
+    return ClientMetrics(total, means, partial, statistics, clients, tuple(sorted(failed)))
 
 
 def find_partial(given: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]) -> dict[str, int]:
@@ -124,7 +140,8 @@ def find_partial(given: Collection[ClientMetrics], names: Iterable[str], pooled:
 
 def find_problem(report: UpdateReport) -> str:
     """Return why the metrics of a report cannot be accepted, or an empty string."""
-    if max(len(report.metrics.keys() | report.statistics.keys()), len(report.train_metrics)) > MAX_METRICS:
+    names = {*report.metrics, *report.statistics, *report.failed_metrics}, {*report.train_metrics, *report.train_failed_metrics}
+    if max(map(len, names)) > MAX_METRICS:
         return f"more than {MAX_METRICS} metrics"
     if not all(map(math.isfinite, (*report.metrics.values(), *report.train_metrics.values()))):
         return "a metric is not finite"

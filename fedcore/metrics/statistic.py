@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedcore.metrics.kinds import Entries
 
 MAX_ENTRIES = 80_000
-"""Maximum number of entries, including zeros, in all statistics of one report. A histogram of scores has 16,384 for two classes."""
+"""Maximum number of entries, including zeros, in all statistics of one report. A histogram of scores has 19,456 for two classes."""
 MIN_SITE_SUPPORT = 5
 """A single site's AUC or average precision is suppressed if it has fewer positives or fewer negatives than this."""
 _HEADROOM_BITS = 7
@@ -62,7 +62,7 @@ class Statistic:
         Returns
         -------
         float or None
-            None if the metric is undefined, such as the AUC of a single class, or has less support than ``min_support``.
+            None if the metric has failed, is undefined, such as the AUC of a single class, or has less support than ``min_support``.
         """
         kind = KINDS[self.kind]
         if kind.value is None or (min_support and kind.support is not None and kind.support(self.entries, self.classes) < min_support):
@@ -90,7 +90,7 @@ class Statistic:
 
     @property
     def is_valid(self) -> bool:
-        """Whether it can be sent: it is defined, and all entries are in range."""
+        """Whether it can be sent: it has not failed, and all entries are in range."""
         kind = KINDS[self.kind]
         limit = 1 << 8 * kind.entry_bytes - _HEADROOM_BITS
         lowest, size = -limit if kind.is_real else 0, self.size
@@ -131,7 +131,7 @@ class Statistic:
         return cls(match[1], int(match[2]), {int(index): int(value) for index, value in pairs})
 
 
-UNDEFINED = Statistic("undefined")
+FAILED = Statistic("failed")
 
 
 def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
@@ -140,8 +140,8 @@ def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
     first = None
     for statistic in statistics:
         first = first or statistic
-        if statistic.kind == UNDEFINED.kind:
-            return UNDEFINED
+        if statistic.kind == FAILED.kind:
+            return FAILED
         if (statistic.kind, statistic.classes) != (first.kind, first.classes):
             raise MetricInputError(f"cannot add the statistics {first.shape} and {statistic.shape} (kind/classes)")
         for index, value in statistic.entries.items():

@@ -454,8 +454,8 @@ class VersionEvaluated(Event):
     """A global model has been evaluated. Version 0 is the initial model."""
 
     omitted_if_none = frozenset(
-        {"clients", "test_samples", "metric_samples", "pooled", "noisy", "server", "details"}
-        | {"main_metric", "mode", "best_version", "reached_target", "final"}
+        {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details"}
+        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final"}
     )
 
     event: Literal["evaluated"] = "evaluated"
@@ -472,6 +472,8 @@ class VersionEvaluated(Event):
     """The metrics by name. Those that are not in ``pooled`` or ``server`` are means of the workers' values, weighted by samples."""
     metric_samples: Mapping[str, int] | None = None
     """Number of samples behind each metric that only some of the workers have reported."""
+    failed: list[str] | None = None
+    """Names of the metrics that have no value, because they were NaN or infinite at some worker."""
     pooled: list[str] | None = None
     """Names of the metrics that were computed once from the statistics of all samples."""
     noisy: list[str] | None = None
@@ -488,6 +490,8 @@ class VersionEvaluated(Event):
     """The version with its best value so far; the earliest one if several are equal."""
     reached_target: bool | None = None
     """True if this version has reached ``evaluation.target``."""
+    not_compared: bool | None = None
+    """True if the main metric covers so much less data than in an earlier evaluation that selection and early stopping ignore it."""
     final: bool | None = None
     """True for the evaluation after the last round. It replaces an earlier one of the same version, which may cover fewer workers."""
 

@@ -489,11 +489,15 @@ class UpdateReport(Message):
     """Additive statistics of the metrics that can be pooled (`fedcore.metrics.Statistic.to_text`), including those without a value in
     ``metrics``.
     """
+    failed_metrics: tuple[str, ...] = ()
+    """Names of the metrics that were NaN or infinite. Unlike a metric that is left out, these get no value from other workers either."""
     eval_samples: int = Field(0, ge=0, lt=2**53)
     """Number of validation samples, up to the registered number. It is the weight of the metrics."""
     train_loss: float | None = None
     train_metrics: _Values = Field(default_factory=dict)
     """Other metrics of the training, as means over ``samples``."""
+    train_failed_metrics: tuple[str, ...] = ()
+    """Names of the metrics of the training that were NaN or infinite."""
     epsilon: float | None = Field(None, ge=0, le=MAX_EPSILON)
     """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this update and the reserve for metrics."""
     seconds: float = Field(0.0, ge=0, le=MAX_TRAIN_SECONDS)

@@ -122,8 +122,15 @@ def _selection(state: RunState, last: VersionEvaluated) -> dict[str, Any]:
 
     best = None if last.best_version is None else evaluations.get(last.best_version)
     first = min((event for event in state.evaluations if event.reached_target), key=lambda event: event.version, default=None)
-    is_missed = first is not None and first.version == last.version and main in last.metrics and not last.reached_target
+    is_missed = first is not None and first.version == last.version and main in last.metrics
+    is_missed &= not (last.reached_target or last.not_compared)
+    failed: dict[str, set[int]] = {}
+    for event in state.evaluations:
+        for name in event.failed or ():
+            failed.setdefault(name, set()).add(event.version)
     known = {
+        "metrics_failed": {name: sorted(versions) for name, versions in sorted(failed.items())} or None,
+        "rounds_not_compared": sorted({event.version for event in state.evaluations if event.not_compared}) or None,
         "metrics_pooled": last.pooled,
         "metrics_noisy": last.noisy,
         "metrics_server": last.server,
@@ -171,6 +178,10 @@ def describe_best_coverage(summary: Mapping[str, Any]) -> str:
     return f"covers only {' and '.join(parts)}, so it may be luck" if parts else ""
 
 
+def _name_rounds(numbers: Collection[int]) -> str:
+    return f"{'round' if len(numbers) == 1 else 'rounds'} {first_names([*map(str, numbers)], 5)}"
+
+
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each flaw of the result, such as workers whose data is not in it, or a metric that covers only some."""
     sentences = []
@@ -196,6 +207,12 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         and not any(name.startswith(TEST_PREFIX) for name in summary["metrics"])
     ):
         sentences.append("no worker of workers.evaluators has sent metrics of the final model, so there is no result on the test set")
+    if failed := summary.get("metrics_failed"):
+        advice = "return None for a metric that is only undefined on a site's data"
+        when = _name_rounds(sorted({number for numbers in failed.values() for number in numbers}))
+        sentences.append(f"NaN or infinity at some worker left {when} without a value of {first_names(list(failed), 8)}; {advice}")
+    if ignored := summary.get("rounds_not_compared"):
+        sentences.append(f"{summary['main_metric']} covers too little data in {_name_rounds(ignored)} to compare it with earlier rounds")
     by_coverage: dict[tuple[int, int], list[str]] = {}
     for name, (samples, total) in summary.get("metrics_partial", {}).items() if summary["metrics"] else ():
         by_coverage.setdefault((samples, total), []).append(name)

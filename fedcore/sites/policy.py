@@ -630,8 +630,10 @@ class PolicyGuard:
             "eval_samples": self.rounded(report.eval_samples),
             "metrics": allowed(report.metrics, report.eval_samples),
             "statistics": {name: text for name, text in allowed(report.statistics, report.eval_samples).items() if is_safe(text)},
+            "failed_metrics": tuple(allowed(dict.fromkeys(report.failed_metrics), report.eval_samples)),
             "train_loss": report.train_loss if "loss" in reveal.metrics else None,
             "train_metrics": {name: value for name, value in report.train_metrics.items() if name in reveal.metrics},
+            "train_failed_metrics": tuple(name for name in report.train_failed_metrics if name in reveal.metrics),
             "scores": scores,
         }
         return report.model_copy(update=limited)

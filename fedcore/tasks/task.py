@@ -400,8 +400,9 @@ class Evaluated:
         Number of validation samples; 0 if the worker has none.
     metrics : dict of str to float or Statistic
         Up to 32 metrics by name, each a number or a `fedcore.metrics.Statistic`. Statistics are pooled over all sites. Numbers are averaged
-        with the weight ``samples``, and reported as a mean of sites. None and NaN are left out with a warning. After construction, this
-        dict holds each statistic's value on this site's data.
+        with the weight ``samples``, and reported as a mean of sites. None means that a metric is undefined on this site's data, and is
+        left out. NaN and infinity mean that the model has failed, so the job gets no value of that metric for this model. After
+        construction, this dict holds each statistic's value on this site's data.
     statistics : dict of str to Statistic
         The statistics among the given metrics.
 

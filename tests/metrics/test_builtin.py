@@ -134,6 +134,20 @@ def test_undefined_values():
     assert metrics.roc_auc([0, 1], [0.0, 1.0], from_logits=False).value() == 1
 
 
+@pytest.mark.parametrize("scale", [1.0, -1.0, 1000.0])
+def test_the_auc_of_a_clinical_score_far_beyond_any_logit(scale):
+    score, died = scale * np.r_[80:200, 140:260], np.repeat([0, 1], 120)
+    pooled = sum(metrics.roc_auc(died[site::3], score[site::3], from_logits=True) for site in range(3))
+    assert pooled.value() == pytest.approx(reference.roc_auc_score(died, score), abs=0.001)
+
+
+def test_scores_of_any_size_keep_their_order():
+    scores = [-np.inf, -1e200, -1e20, -1e5, -70.0, 0.0, 70.0, 1e5, 1e20, 1e200, np.inf]
+    for cut in range(1, len(scores)):
+        statistic = metrics.roc_auc(np.arange(len(scores)) >= cut, scores, from_logits=True)
+        assert (statistic.is_valid, statistic.value()) == (True, 1)
+
+
 def test_r2_of_values_far_from_zero():
     truth = 1.7e9 + np.arange(10.0)
     assert (metrics.r2(truth[:3], truth[:3] + 1) + metrics.r2(truth[3:], truth[3:] + 1)).value() == pytest.approx(1 - 10 / 82.5, rel=1e-14)
@@ -148,7 +162,7 @@ def test_a_metric_is_a_mean_of_sites_unless_all_send_its_statistic():
 
 
 @pytest.mark.parametrize(
-    "text", ["", "median/0/", "f1/1/", "f1/2/6:1", "f1/2/-1:1", "f1/2/0:-1", f"f1/2/0:{2**41}", "f1/2/0", "ratio/2/", "undefined/0/"]
+    "text", ["", "median/0/", "f1/1/", "f1/2/6:1", "f1/2/-1:1", "f1/2/0:-1", f"f1/2/0:{2**41}", "f1/2/0", "ratio/2/", "failed/0/"]
 )
 def test_invalid_statistics_are_rejected(text):
     assert find_problem(UpdateReport(base="", statistics={"x": text}))

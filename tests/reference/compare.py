@@ -56,6 +56,11 @@ def check(scenario):
     # Each training spends budget, also one that does not count. With client-level privacy, each draw of noise does.
     evaluations = [event for event in record.events if event["event"] == "evaluated"]  # `check_metrics` checks these
     best, reason, rounds = model.select_model(job, evaluations)
+    if reason == "TaskFailed" == end["reason"]:  # it may fail before its last round only if nobody evaluates
+        assert "needs the metric" in end["message"], end
+        clients = (model.Client(job, index, AwkwardTask) for index in range(job.clients))
+        assert "no worker evaluates" not in end["message"] or not (job.evaluators or any(one.evaluates for one in clients)), end
+        return record
     if ((job.private and retrained) or len(record.ledger) > len({one.round for one in record.ledger})) and end["reason"] != reason:
         assert "privacy budget" in end["message"], end
         if end["phase"] == "Failed":
@@ -204,6 +209,8 @@ def check_metrics(scenario, job, record, closed, expected):
         assert metrics[number] == pytest.approx(values, rel=1e-9), f"metrics of round {number}: {metrics[number]}, expected: {values}"
     pooled = {event["version"]: set(event.get("pooled", ())) for event in record.events if event["event"] == "evaluated"}
     assert pooled == expected.pooled, f"pooled metrics: {pooled}, expected: {expected.pooled}"
+    failed = {event["version"]: set(event.get("failed", ())) for event in record.events if event["event"] == "evaluated"}
+    assert failed == expected.failed, f"failed metrics: {failed}, expected: {expected.failed}"
 
 
 def check_baselines(job, record, expected, unknown):

@@ -141,7 +141,7 @@ _CHANCES = {
     "privacy.revealMetrics": 0.5,
 }
 """How often a field is set, if not in a quarter of the jobs."""
-_TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "miscounts": 0.25, "diverges": 0.3}
+_TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "miscounts": 0.25, "diverges": 0.3, "fails-evaluation": 0.3}
 _PARAMETERS = {"learningRate": "0.3", "momentum": "0.5", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"}
 _STOPS_ON_TEST_SET = [("workers.evaluators", 1), ("evaluation.metric", "test_loss"), ("evaluation.patience", 1)]
 STOP_EARLY = {"evaluation.patience": 1, "evaluation.minDelta": 1e9}

@@ -109,6 +109,8 @@ class Result:
     models: list = field(default_factory=list)
     """The global model after each round, beginning with the initial one."""
     rounds: dict = field(default_factory=dict)
+    failed: dict = field(default_factory=dict)
+    """By round: the names of the metrics that have failed."""
     metrics: dict = field(default_factory=dict)
     """By round, for its global model."""
     pooled: dict = field(default_factory=dict)
@@ -211,6 +213,8 @@ class Measure(NamedTuple):
     """The client's own value, or the mean of those of the clients that have one."""
     pairs: np.ndarray | None = None
     """Targets and predictions, if the metric is pooled."""
+    failed: bool = False
+    """Whether it is NaN or infinite at one of the clients. It then has no value."""
 
 
 def compute(name, pairs, min_class=1):
@@ -232,7 +236,9 @@ def pool(reports, min_reports=1):
         known = [one for one in own if one.value is not None]
         samples = sum(one.samples for one in known)
         pairs = np.concatenate([one.pairs for one in own]) if all(one.pairs is not None for one in own) else None
-        if len(own) >= min_reports:
+        if any(one.failed for one in own):
+            pooled[name] = Measure(0, None, failed=True)
+        elif len(own) >= min_reports:
             pooled[name] = Measure(samples, sum(one.samples * one.value for one in known) / samples if known else None, pairs)
     return pooled
 
@@ -245,22 +251,34 @@ def values_of(measures):
 def without_histograms(measures):
     """Return what a client sends if the scores of single records must not be revealed: its own AUC, if it has one."""
     own = {name: one._replace(pairs=None) if name == "roc_auc" else one for name, one in measures.items()}
-    return {name: one for name, one in own.items() if one.value is not None or one.pairs is not None}
+    return {name: one for name, one in own.items() if one.value is not None or one.pairs is not None or one.failed}
 
 
 def select_model(job, evaluations):
-    """Return the round with the best model, and the end reason and last round of the job. The first value of each model counts."""
+    """Return the round with the best model, and the end reason and last round of the job. The first value of each model counts.
+
+    A failed value is worse than any other. A value is ignored if it covers less than 70 % of what an earlier one did, and supersedes a
+    best value that covers less than 70 % of its own. A job with a target or patience fails if it never has a value.
+    """
     defaults = ("roc_auc", "auc", "f1", "rmse", "loss")
     name, best, reference, stalled, end = job.metric, None, None, 0, None
-    seen = {}
+    seen, covered = {}, {}
     for evaluation in evaluations:
-        number, values = evaluation["version"], evaluation["metrics"]
+        number, values = evaluation["version"], evaluation["metrics"] | dict.fromkeys(evaluation.get("failed", ()))
         name = name or next((prefix + one for prefix in ("", "test_") for one in defaults if prefix + one in values), None)
         if name not in values or number in seen:
             continue
+        if values[name] is not None:
+            if coverage(job, evaluation, name) < 0.7 * max(covered.values(), default=0):
+                continue
+            covered[number] = coverage(job, evaluation, name)
+            if best is not None and covered[best] < 0.7 * covered[number]:
+                best = reference = None
         sign = 1 if (job.mode or ("min" if name.endswith(("loss", "rmse")) else "max")) == "max" else -1
-        value, stalled = sign * values[name], stalled + 1
+        value, stalled = -math.inf if values[name] is None else sign * values[name], stalled + 1
         seen[number] = value
+        if best is None and values[name] is None:
+            continue
         if best is None or value > seen[best]:
             best = number
         if reference is None or value - reference > job.min_delta:
@@ -268,7 +286,16 @@ def select_model(job, evaluations):
         reached = job.target is not None and value >= sign * job.target
         if end is None and "final" not in evaluation and (reached or stalled >= (job.patience or math.inf)):
             end = "TargetReached" if reached else "NoImprovement", number
-    return best, *(end or ("Completed", job.rounds))
+    is_unused = best is None and (job.target is not None or job.patience is not None)
+    return best, *(end or ("TaskFailed" if is_unused else "Completed", job.rounds))
+
+
+def coverage(job, evaluation, name):
+    """Return the samples behind a metric or, if rounds sample their clients, its share of the evaluated samples."""
+    is_test = job.evaluators and name.startswith("test_")
+    evaluated = evaluation["test_samples" if is_test else "samples"]
+    samples = evaluation.get("metric_samples", {}).get(name, evaluated)
+    return samples / evaluated if job.per_round < job.clients and not is_test else samples
 
 
 # A client
@@ -304,16 +331,18 @@ class Client:
         self.evaluates = job.reveals_metrics and self.task.eval_samples() > 0
 
     def evaluate(self, model, round_number):
-        """Return the finite metrics. Whatever the task changes is discarded."""
+        """Return the metrics that are defined or have failed. Whatever the task changes is discarded."""
         self.context.state = deepcopy(self.state)
         seed_global_generators("evaluate", round_number, self.job.seed, self.index)
         if self.adds_noise:
             return self.bounded_means(self.task.evaluate_records(deepcopy(model)))
         result = self.task.evaluate(deepcopy(model))
         pooled = {name: pairs for name, pairs in self.task.predictions.items() if np.isfinite(pairs).all()}
-        plain = {name: value for name, value in result.metrics.items() if name not in self.task.predictions and math.isfinite(value)}
+        plain = {name: value for name, value in result.metrics.items() if name not in self.task.predictions and value is not None}
+        failed = (self.task.predictions.keys() - pooled.keys()) | {name for name, value in plain.items() if not math.isfinite(value)}
         measures = {name: Measure(result.samples, compute(name, pairs, min_class=5), pairs) for name, pairs in pooled.items()}
-        return measures | {name: Measure(result.samples, value) for name, value in plain.items()}
+        measures |= {name: Measure(result.samples, value) for name, value in plain.items()}
+        return measures | dict.fromkeys(failed, Measure(0, None, failed=True))
 
     def bounded_means(self, values):
         """Return the declared metrics without their noise: the means of the clipped values, in which each patient counts once."""
@@ -369,7 +398,7 @@ class Relay(Client):
         return {
             name: one if one.pairs is None else Measure(samples, compute(name, one.pairs, min_class=5), one.pairs)
             for name, one in pool(reports).items()
-            if not self.job.secure or all(name in report for report in reports)
+            if not self.job.secure or one.failed or all(name in report for report in reports)
         }
 
     def train(self, base, round_number, epochs, seed):
@@ -530,6 +559,7 @@ def run(job, create_task, timing, start_file, relays, secrets):
         measures = pool_groups(job, reports) | {f"test_{name}": one for name, one in tests.items()}
         if measures:
             result.metrics[round_number] = values_of(pool_groups(job, reports)) | {f"test_{k}": v for k, v in values_of(tests).items()}
+            result.failed[round_number] = {name for name, one in measures.items() if one.failed}
             result.pooled[round_number] = {name for name in result.metrics[round_number] if measures[name].pairs is not None}
 
     def report(index, round_number):

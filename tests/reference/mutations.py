@@ -1,4 +1,4 @@
-"""Measure how much the random jobs detect: ``python -m tests.reference.mutations`` puts ten former bugs back, one at a time.
+"""Measure how much the random jobs detect: ``python -m tests.reference.mutations`` puts former bugs back, one at a time.
 
 Each bug goes into a temporary copy of the package, and the jobs of ``make test`` run until one of them differs from the reference.
 """
@@ -33,6 +33,7 @@ MUTATIONS = {
         "first.tasks",
     ),
     "an empty simulated client ends its process": ("simulation/runner.py", "except EmptyClientError:", "except ():"),
+    "a metric that has failed at one client is the mean of the others": ("metrics/pooling.py", "one.failed if one.samples else ()", "()"),
     "simulation ignores maxShare": ("simulation/runner.py", "max_samples=self._cap", "max_samples=None"),
     "simulated clients lose their personal layers": (
         "simulation/runner.py",

@@ -20,7 +20,7 @@ TRAITS = {
     "personal": "keeps a personal layer in context.state, and changes it in evaluate too",
     "global-random": "draws its data split and its noise from the global generators",
     "mutating-evaluate": "overwrites the weights that it evaluates",
-    "nan-metric": "every third client has a metric and a training loss that are NaN",
+    "nan-metric": "every third client has a metric that is undefined, and a training loss that is NaN",
     "statistics": "returns pooled metrics, for which client 1 has only one class, and a training metric",
     "no-validation": "client 0 has no validation data",
     "fewer-samples": "trains on fewer samples than it has registered",
@@ -30,6 +30,7 @@ TRAITS = {
     "diverges": "the odd client returns NaN in round 2, whenever it trains",
     "outlier": "the odd client takes a huge step in round 2",
     "diverges-once": "the odd client returns NaN the first time that it trains in round 2",
+    "fails-evaluation": "on the data of client 2, about half of all models have an infinite loss and predictions that are NaN",
 }
 SAMPLES = (12, 137, 5, 41, 1, 23, 60, 9, 30)
 
@@ -150,11 +151,15 @@ class AwkwardTask:
             for tensor in weights.values():
                 tensor[...] = 0
         self.predictions = self._predict(score) if "statistics" in self.traits and not self.context.private else {}
+        auc = None if math.isnan(self._or_nan(0.0)) else math.sin(score)
+        if "fails-evaluation" in self.traits and self.index == 2 and math.sin(40 * score) > 0:
+            score = -math.inf
+            self.predictions = {name: pairs * [1, math.nan] for name, pairs in self.predictions.items()}
         pooled = {
             name: getattr(metrics, name)(*pairs.T, **({} if name == "rmse" else {"from_logits": True}))
             for name, pairs in self.predictions.items()
         }
-        return Evaluated(self.eval_samples(), {"loss": score, "auc": self._or_nan(math.sin(score)), **pooled})
+        return Evaluated(self.eval_samples(), {"loss": score, "auc": auc, **pooled})
 
     def _predict(self, score):
         """Return targets and predictions as two columns, by metric. Distinct logits are so far apart that no histogram bin has two."""
@@ -164,7 +169,8 @@ class AwkwardTask:
         return dict.fromkeys(("roc_auc", "f1", "rmse"), np.stack([labels, logits], axis=1))
 
     def evaluate_records(self, weights):
-        return {name: value + np.linspace(-1, 1, self.eval_samples()) for name, value in self.evaluate(weights).metrics.items()}
+        values = {name: math.nan if value is None else value for name, value in self.evaluate(weights).metrics.items()}
+        return {name: value + np.linspace(-1, 1, self.eval_samples()) for name, value in values.items()}
 
     def accepted(self, round_number):
         if process.get() is not None:

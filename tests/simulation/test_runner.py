@@ -101,7 +101,7 @@ def test_a_metric_is_weighted_by_the_clients_that_report_it(tmp_path):
             return 10 * self.index
 
         def evaluate(self, weights):
-            return Evaluated(self.eval_samples(), {"all": self.index, "some": np.nan if self.index == 1 else 7})
+            return Evaluated(self.eval_samples(), {"all": self.index, "some": None if self.index == 1 else 7})
 
     report = train(simulate(Evaluating, tmp_path), ZERO, clients="0-2", evaluate=True).report
     assert (report.eval_samples, report.metrics, report.metric_samples) == (30, {"all": 50 / 30, "some": 7}, {"some": 20})

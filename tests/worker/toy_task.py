@@ -59,7 +59,7 @@ class Evaluating(Toy):
         return 5
 
     def evaluate(self, weights):
-        return Evaluated(5, {"accuracy": float(weights["w"][0]), "broken": float("nan")})
+        return Evaluated(5, {"accuracy": float(weights["w"][0]), "broken": None})
 
 
 class Finishing(Toy):

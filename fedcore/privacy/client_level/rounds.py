@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _KEPT = {"base", "seconds", "upload", "declined", "rejection", "detail", "sum"}
 """The fields of a report that the engine needs. All others are dropped, including any that are added in the future."""
-_METRICS = {"metrics", "eval_samples", "metric_samples", "eval_clients"}
+_METRICS = {"metrics", "failed_metrics", "eval_samples", "metric_samples", "eval_clients"}
 
 
 class ClientPrivateRounds(PlainRounds):

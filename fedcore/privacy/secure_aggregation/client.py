@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -19,7 +20,7 @@ from fedcore.privacy.secure_aggregation.encoding import EncodedUpdate, SecureCod
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
 from fedcore.privacy.secure_aggregation.history import SumHistory
 from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
-from fedcore.privacy.secure_aggregation.metrics import LARGEST_VALUE, METRIC, STATISTIC, TRAIN_LOSS, TRAIN_METRIC, name_statistic
+from fedcore.privacy.secure_aggregation.metrics import FAILURE, LARGEST_VALUE, METRIC, STATISTIC, TRAIN_LOSS, TRAIN_METRIC, name_statistic
 from fedcore.protocol.auth.keys import create_site_key, read_site_key
 from fedcore.protocol.cohort import NOBODY, ORGANIZER, SUM_FORMAT, SumContext, hash_share
 from fedcore.protocol.groups import explain_partial_sums, requires_all_members
@@ -189,10 +190,11 @@ class SecureAggregationClient(Protection):
         """
         answer = report.sum
         if answer is not None and answer.offer is not None:
-            self._metrics = _name_metrics(report)
+            self._metrics, failed = _name_metrics(report)
             weights = {name: own[1] if isinstance(own, tuple) else report.eval_samples for name, own in self._metrics.items()}
-            answer = answer.model_copy(update={"metric_weights": weights})
-        return report.model_copy(update={"metrics": {}, "statistics": {}, "train_loss": None, "train_metrics": {}, "sum": answer})
+            answer = answer.model_copy(update={"metric_weights": weights | failed})
+        evaluation: dict[str, object] = {"metrics": {}, "statistics": {}, "failed_metrics": ()}
+        return report.model_copy(update=evaluation | {"train_loss": None, "train_metrics": {}, "train_failed_metrics": (), "sum": answer})
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out a step of the protocol."""
@@ -261,8 +263,11 @@ class SecureAggregationClient(Protection):
         sync_directory(self._state.parent)
 
 
-def _name_metrics(report: UpdateReport) -> dict[str, tuple[float, int] | Statistic]:
-    """Return a report's contributions to the sums of metrics, keyed by the name of each sum."""
+def _name_metrics(report: UpdateReport) -> tuple[dict[str, tuple[float, int] | Statistic], dict[str, int]]:
+    """Return a report's contributions to the sums of metrics, and the samples behind its failed metrics, by their names in an offer.
+
+    A value that is too large to be masked counts as failed.
+    """
     if problem := find_problem(report):
         log_event("metric_dropped", at="warning", name="all", why=problem)
         report = UpdateReport(base=report.base, samples=report.samples, train_loss=report.train_loss)
@@ -270,11 +275,14 @@ def _name_metrics(report: UpdateReport) -> dict[str, tuple[float, int] | Statist
     known |= {TRAIN_METRIC + name: (value, report.samples) for name, value in sorted(report.train_metrics.items())}
     if report.train_loss is not None:
         known[TRAIN_LOSS] = report.train_loss, report.samples
+    known |= {METRIC + name: (math.inf, report.eval_samples) for name in report.failed_metrics}
+    known |= {TRAIN_METRIC + name: (math.inf, report.samples) for name in report.train_failed_metrics}
     statistics = {name: Statistic.from_text(text) for name, text in sorted(report.statistics.items()) if report.eval_samples}
-    return {
+    summed: dict[str, tuple[float, int] | Statistic] = {
         **{name: (value, weight) for name, (value, weight) in known.items() if weight > 0 and abs(value) < LARGEST_VALUE},
         **{name_statistic(name, statistic): statistic for name, statistic in statistics.items()},
     }
+    return summed, {FAILURE + name: weight for name, (_, weight) in known.items() if weight > 0 and name not in summed}
 
 
 def _check_terms(options: WorkerOptions, terms: SecureAggregationTerms) -> None:

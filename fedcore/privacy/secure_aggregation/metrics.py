@@ -25,6 +25,8 @@ METRIC = "metrics."
 TRAIN_METRIC = "train."
 STATISTIC = "statistics."
 """Prefix of a statistic's name. Its shape follows, so that only statistics of one shape are added: ``statistics.f1/2/NAME``."""
+FAILURE = "failed."
+"""Prefix of a metric that has failed at a worker. Nothing is summed for it: like the other names that a worker offers, it is not hidden."""
 LARGEST_VALUE = 2.0**100
 """Up to this magnitude, the weighted values of a group fit in one ring element."""
 _MODULUS = 2**256

@@ -374,6 +374,8 @@ def _take_metrics(current: Round, masked: SecureSum) -> None:
         means = {name.removeprefix(TRAIN_METRIC): mean for name, (_, mean) in own.items() if name.startswith(TRAIN_METRIC)}
         means |= {LOSS: own[TRAIN_LOSS][1]} if TRAIN_LOSS in own else {}
         current.results[index] = ClientMetrics(current.results[index].samples, means)
+    for index, _, name in masked.failures(TRAIN_METRIC):
+        current.results[index] = current.results[index]._replace(failed=(*current.results[index].failed, name))
     if current.evaluate_base and (evaluations := _as_evaluations(masked)):
         # The first holder carries a group's statistic, so members of an earlier attempt must not remain beside the new ones.
         for part in masked.parts:
@@ -398,4 +400,7 @@ def _as_evaluations(masked: SecureSum) -> dict[int, ClientMetrics]:
             one = evaluations.get(index, ClientMetrics(samples, {}))
             statistics = {**(one.statistics or {}), name: f"{statistic.shape}/" if position else statistic.to_text()}
             evaluations[index] = one._replace(metrics=one.metrics | ({} if value is None else {name: value}), statistics=statistics)
+    for index, samples, name in masked.failures(METRIC):
+        one = evaluations.get(index, ClientMetrics(samples, {}))
+        evaluations[index] = one._replace(failed=(*one.failed, name))
     return evaluations

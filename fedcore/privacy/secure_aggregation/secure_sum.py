@@ -31,7 +31,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
-from fedcore.privacy.secure_aggregation.metrics import STATISTIC, unmask_metric, unmask_statistic
+from fedcore.privacy.secure_aggregation.metrics import FAILURE, STATISTIC, unmask_metric, unmask_statistic
 from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.auth.keys import is_signed
 from fedcore.protocol.cohort import SumCohort, hash_share
@@ -74,6 +74,8 @@ class GroupSum:
     """By metric: the samples of each of its holders."""
     needs_all: bool = False
     """Whether some member insists that the sum includes all of these members."""
+    failures: dict[str, dict[int, int]] = field(default_factory=dict)
+    """By metric: the samples of each member at which it has failed."""
 
     def among(self, indexes: Collection[int]) -> tuple[int, ...]:
         """Return the given workers that are members of this group's sum."""
@@ -128,8 +130,10 @@ class SecureSum:
             for one in members:
                 for name, weight in offers[one.index].metric_weights.items():
                     weights.setdefault(name, {})[one.index] = weight
+            failures = {name.removeprefix(FAILURE): weights.pop(name) for name in [*weights] if name.startswith(FAILURE)}
+            hidden = {name: holders for name, holders in weights.items() if group.hides(holders)}
             cohort = SumCohort(context=context, threshold=max(group.threshold, demanded), members=members)
-            parts.append(GroupSum(group, cohort, {name: holders for name, holders in weights.items() if group.hides(holders)}, needs_all))
+            parts.append(GroupSum(group, cohort, hidden, needs_all, failures))
         return cls(parts)
 
     @property
@@ -272,6 +276,13 @@ class SecureSum:
                     for index, weight in weights.items():
                         opened.setdefault(index, {})[name] = weight, mean
         return opened
+
+    def failures(self, prefix: str) -> Iterator[tuple[int, int, str]]:
+        """Yield (member, its samples, name without the prefix) for each failure of a metric with this prefix."""
+        for part in self.parts:
+            for name, members in part.failures.items():
+                if name.startswith(prefix):
+                    yield from ((index, samples, name.removeprefix(prefix)) for index, samples in members.items())
 
     def unmask_statistics(self) -> Iterator[tuple[str, dict[int, int], Statistic]]:
         """Yield (name, samples by holder, summed statistic) for each statistic of each group, if all its holders have answered."""

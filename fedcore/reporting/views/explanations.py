@@ -56,8 +56,8 @@ ENDS = {
         "correct task.entrypoint, task.parameters or the image; " + WORKER_LOGS + "; " + _AGAIN + " (a change of task needs a new job)",
     ),
     "TaskFailed": Explanation(
-        "the task failed in the same way on so many workers that no round could reach the quorum",
-        "correct the task at the line in the message; " + WORKER_LOGS + " to see the whole error; " + _AGAIN,
+        "the task failed in the same way on so many workers that no round could reach the quorum, or lacks the metric for early stopping",
+        "correct the task as the message says; " + WORKER_LOGS + " to see the whole error; " + _AGAIN,
     ),
     "UpdatesRejected": Explanation(
         "the updates of so many workers were rejected for the same reason that no round could reach the quorum, or one update claimed "

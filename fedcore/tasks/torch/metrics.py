@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,7 +14,8 @@ from torch.nn import functional
 
 from fedcore import metrics
 from fedcore.metrics.builtin import IGNORED_LABEL, labeled_logits
-from fedcore.metrics.statistic import Statistic, add_statistics
+from fedcore.metrics.statistic import FAILED, Statistic, add_statistics
+from fedcore.spec.main_metric import MODES
 from fedcore.tasks.errors import TaskSetupError
 
 MetricsOption: TypeAlias = "str | Sequence[str] | Mapping[str, Any] | Callable[[Any, Any], Mapping[str, Any]] | nn.Module | None"
@@ -39,7 +41,7 @@ class BatchMetrics:
     given : MetricsOption
         Its argument ``metrics``.
     loss : callable (output, target) -> Tensor
-        Its loss, which also says whether outputs are logits or probabilities.
+        Its loss, which also says whether outputs are logits or probabilities, and which label to ignore.
 
     Raises
     ------
@@ -50,6 +52,7 @@ class BatchMetrics:
     def __init__(self, given: Any, loss: _Function) -> None:
         self._loss = loss
         self._kind_of_loss: Any = type(loss) if isinstance(loss, nn.Module) else loss.func if isinstance(loss, partial) else loss
+        self._ignored_label = getattr(loss, "keywords", {}).get("ignore_index", getattr(loss, "ignore_index", IGNORED_LABEL))
         self._is_default = given is None
         self._function: _Function | None = None
         named: Mapping[str, Any] = {}
@@ -78,7 +81,14 @@ class BatchMetrics:
         """Return the scores, the labels, and whether the scores are logits, if that is known."""
         if isinstance(output, Mapping) and isinstance(target, Mapping):
             return output["logits"], target["labels"], True
-        return output, target, _TAKES_LOGITS.get(self._kind_of_loss)
+        return output, self._mark_ignored(target), _TAKES_LOGITS.get(self._kind_of_loss)
+
+    def _mark_ignored(self, target: Any) -> Any:
+        """Replace the label that the loss ignores with the one that `fedcore.metrics` ignores."""
+        if not isinstance(target, Tensor) or target.is_floating_point() or self._ignored_label in {None, IGNORED_LABEL}:
+            return target
+        labels = target.long()
+        return labels.masked_fill(labels == self._ignored_label, IGNORED_LABEL)
 
     def _built_in(self, name: str, output: Any, target: Any) -> Statistic:
         shifts_labels = isinstance(output, Mapping)  # as Hugging Face's causal language models do
@@ -117,11 +127,16 @@ class BatchMetrics:
         return found | {name: _compute_object(metric, output, target) for name, metric in self._objects.items()}
 
     def of_record(self, output: Any, target: Any) -> dict[str, Any]:
-        """Return the metrics of a single record that are means over records, and its label and logit as ``roc_auc``."""
+        """Return the metrics of a single record that are means over records, and its label and logit as ``roc_auc``.
+
+        A private worker must not reveal that a metric has failed. It gets the worst value instead, if its direction is known.
+        """
         own = self._of_batch(1, output, target) if self._function is None else self._function(output, target)
         means = {name: one for name, one in own.items() if not isinstance(one, Statistic) or one.kind == "ratio"}
-        values = {name: one.value() if isinstance(one, Statistic) else one for name, one in means.items() if name != "roc_auc"}
+        values = {name: one.value() if isinstance(one, Statistic) else one for name, one in means.items()}
         found: dict[str, Any] = {name: float(value) for name, value in values.items() if value is not None}
+        found |= {name: math.inf if MODES[name] == "min" else -math.inf for name in own.keys() & MODES if own[name] is FAILED}
+        found.pop("roc_auc", None)
         if self._is_built_in_auc:
             scores, labels, from_logits = self._unpack(output, target)
             pairs = labeled_logits(labels, scores, from_logits=from_logits)
@@ -129,9 +144,9 @@ class BatchMetrics:
         return found
 
     def _of_batch(self, count: int, output: Any, target: Any) -> dict[str, Statistic]:
-        found = {}
-        if self._is_default and isinstance(output, Tensor) and isinstance(target, Tensor):
-            right = self._right_answers(output, target)
+        found, labels = {}, self._mark_ignored(target)
+        if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
+            right = self._right_answers(output, labels)
             found = {} if right is None else {"accuracy": metrics.mean(right)}
         for name, function in self._additive.items():
             found[name] = function(output, target)
@@ -141,23 +156,31 @@ class BatchMetrics:
                     "for any other value, pass one function of all outputs as metrics"
                 )
         if "loss" not in found:  # a loss is a mean over the labels that it does not ignore
-            has_labels = isinstance(target, Tensor) and target.dtype == torch.int64
-            weight = int((target != IGNORED_LABEL).sum()) if has_labels else count
+            has_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
+            weight = int((labels != IGNORED_LABEL).sum()) if has_labels else count
             found["loss"] = metrics.ratio(float(self._loss(output, target)) * weight if weight else 0, weight)
         return found
 
     def _right_answers(self, output: Tensor, target: Tensor) -> Tensor | None:
-        """Return which of a classifier's predictions are correct, or None if their meaning is ambiguous."""
+        """Return 1 for each correct prediction, 0 for a wrong one and NaN for NaN, or None if their meaning is ambiguous."""
         if output.numel() == target.numel() == len(target):
             if self._kind_of_loss not in _BINARY:
                 return None
-            return (output.reshape(-1) > (0.0 if _TAKES_LOGITS[self._kind_of_loss] else 0.5)) == (target.reshape(-1) > 0.5)
-        if target.is_floating_point() or target.is_complex() or (target < 0).any():  # losses ignore negative labels
+            right = (output.reshape(-1) > (0.0 if _TAKES_LOGITS[self._kind_of_loss] else 0.5)) == (target.reshape(-1) > 0.5)
+            return right.float().masked_fill(output.reshape(-1).isnan(), math.nan)
+        if target.is_floating_point() or target.is_complex():
             return None
         # Scores for the classes are along axis 1, or along the last one; the other axes are those of the labels.
-        answers = [output.argmax(axis) for axis in {1, output.ndim - 1} if output.ndim > 1 and output.shape[axis] > 1]
-        fitting = [answer for answer in answers if _long_axes(answer) == _long_axes(target)]
-        return fitting[0].reshape(target.shape) == target if len(fitting) == 1 else None
+        axes = [axis for axis in {1, output.ndim - 1} if output.ndim > 1 and output.shape[axis] > 1]
+        fitting = [axis for axis in axes if _long_axes(output.select(axis, 0)) == _long_axes(target)]
+        if len(fitting) != 1:
+            return None
+        labels = target.long().reshape(-1)
+        kept = labels != IGNORED_LABEL
+        if (kept & ((labels < 0) | (labels >= output.shape[fitting[0]]))).any():  # the loss may ignore these too
+            return None
+        scores, answers = (values.reshape(-1) for values in output.max(fitting[0]))
+        return (answers == labels).float().masked_fill(scores.isnan(), math.nan)[kept]
 
 
 def _long_axes(values: Tensor) -> list[int]:

@@ -1,6 +1,7 @@
 """The metrics of a TorchTask do not depend on its batches."""
 
 from collections import OrderedDict
+from functools import partial
 
 import numpy as np
 import pytest
@@ -97,7 +98,37 @@ def test_a_private_task_gives_means_and_the_scores_of_the_auc_for_each_record():
 
 
 def test_values_that_are_not_numbers_are_left_out_with_a_warning(capsys):
-    odd = {"none": None, "nan": np.nan, "text": "0.5", "vector": torch.ones(2), "": 1.0, "diverged": metrics.mean([np.inf])}
+    odd = {"none": None, "text": "0.5", "vector": torch.ones(2), "": 1.0}
     good = {"tensor": torch.tensor([0.5]), "flag": np.True_}
     assert read_evaluation(Evaluated(3, odd | good))[1:4] == ({"tensor": 0.5, "flag": 1.0}, None, {})
     assert capsys.readouterr().err.count("metric_dropped") == len(odd)
+
+
+def test_values_that_are_not_finite_have_failed():
+    failed = {"diverged": metrics.mean([np.inf]), "inf": torch.tensor(np.inf), "nan": np.nan}
+    evaluation = read_evaluation(Evaluated(3, failed | {"one class": metrics.roc_auc([0], [0.1], from_logits=True)}))
+    assert (evaluation.failed, evaluation.metrics, [*evaluation.statistics]) == (tuple(failed), {}, ["one class"])
+
+
+@pytest.mark.parametrize("given", [None, ["accuracy", "f1"]])
+@pytest.mark.parametrize("ignored", [255, 0, -100])
+@pytest.mark.parametrize("wrap", [nn.CrossEntropyLoss, partial(partial, functional.cross_entropy)], ids=["module", "partial"])
+def test_labels_that_the_loss_ignores_count_for_nothing(given, ignored, wrap):
+    scores, labels = torch.randn(20, 3, generator=torch.Generator().manual_seed(0)), torch.arange(20) % 2 + 1
+    expected = make(given, (scores[9:], labels[9:]), nn.CrossEntropyLoss()).evaluate({}).metrics
+    labels[:9] = ignored
+    assert make(given, (scores, labels), wrap(ignore_index=ignored)).evaluate({}).metrics == pytest.approx(expected)
+    assert "accuracy" in expected
+
+
+@pytest.mark.parametrize(
+    ("scores", "labels", "loss"),
+    [
+        (torch.tensor([[1.0, 0.0], [np.nan, 0.0]]), torch.tensor([0, 0]), functional.cross_entropy),
+        (torch.tensor([-1.0, np.nan]), torch.zeros(2), functional.binary_cross_entropy_with_logits),
+    ],
+)
+def test_a_prediction_of_nan_is_never_right(scores, labels, loss):
+    assert read_evaluation(make(None, (scores, labels), loss).evaluate({})).failed == ("accuracy", "loss")
+    private = make(None, (scores, labels), loss, kind=PrivateTorchTask).evaluate_records({})
+    assert (list(private["accuracy"]), private["loss"][1]) == ([1, -np.inf], np.inf)

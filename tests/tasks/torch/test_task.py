@@ -473,7 +473,7 @@ CLASSES = torch.tensor([[0.9, 0.1, 0.0], [0.2, 0.1, 0.7], [0.3, 0.6, 0.1], [0.1,
         pytest.param(
             CLASSES[:, 0], torch.tensor([1, 0, 0, 0]), lambda o, t: (o - t).square().mean(), None, id="one score, unknown meaning"
         ),
-        pytest.param(CLASSES, torch.tensor([0, 2, 1, -100]), functional.cross_entropy, None, id="ignored labels"),
+        pytest.param(CLASSES, torch.tensor([0, 2, 1, 9]), lambda o, t: functional.cross_entropy(o, t, ignore_index=9), None, id="no class"),
         pytest.param(CLASSES, CLASSES, functional.mse_loss, None, id="regression"),
     ],
 )
