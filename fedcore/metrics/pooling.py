@@ -68,6 +68,11 @@ class ClientMetrics(NamedTuple):
             "train_failed_metrics": self.failed,
         }
 
+    @property
+    def values_or_nan(self) -> dict[str, float]:
+        """The values, with NaN for each metric that has failed."""
+        return self.metrics | dict.fromkeys(self.failed, math.nan)
+
     def as_one_site(self) -> ClientMetrics:
         """Return a copy whose values are those of the statistics, unless too few records are behind them."""
         pooled = self.pool(MIN_SITE_SUPPORT)

@@ -39,6 +39,7 @@ class StepOrder:
     count: int = 0
     clients: tuple[int, ...] = ()
     client_samples: tuple[int, ...] = ()
+    client_metrics: tuple[dict[str, float], ...] = ()
     metrics: dict[str, float] = field(default_factory=dict)
 
 

@@ -11,6 +11,8 @@ from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memo
 from fedcore.aggregation.tensors.request import RequestFile, model_tensors
 from fedcore.aggregation.tensors.validation import Checked, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.client.metrics import read_training
+from fedcore.metrics.pooling import combine
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.step import take_step
@@ -105,15 +107,17 @@ def run_in_process(
     while step.notes.done is None and order.round < rounds:
         number, request = order.round + 1, RequestFile.read(step.version)
         blank = step.version if request is None else request.blank_reply()
-        indexes, replies, samples = tuple(step.notes.clients or range(len(tasks))), [], []
+        indexes, replies, results = tuple(step.notes.clients or range(len(tasks))), [], []
         for index in indexes:
             weights, extra = (blank.copy().tensors(), {}) if request is None else request.arguments()
             work = Work(epochs, task_seed(seed, index, number), number, extra=extra, config={} if request is None else request.call.config)
             trained = call_method(tasks[index], step.notes.method, weights, work, tasks[index].samples())
             replies.append(blank.copy())
             replies[-1].overwrite(trained.weights, any_length=request is not None and request.call.any_length, method=step.notes.method)
-            samples.append(trained.samples)
+            results.append(read_training(trained))
+        samples = [one.samples for one in results]
         order = replace(order, round=number, samples=sum(samples), count=len(indexes), clients=indexes, client_samples=tuple(samples))
+        order = replace(order, metrics=combine(results).values_or_nan, client_metrics=tuple(one.values_or_nan for one in results))
         aggregate = blank if request is not None and request.call.any_length else _aggregate(blank, replies, samples)
         step = take_step(strategy, order, step.version, step.state, [aggregate, *replies])
         files, metrics[number] = files | step.files, step.notes.metrics

@@ -92,7 +92,8 @@ def take_step(
         A method has returned something that cannot be used. Errors of the strategy itself pass through.
     """
     secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites) if order.seed_secret else None
-    answered = order.samples, order.count, order.clients, order.client_samples, sorted(order.metrics.items())
+    own_metrics = [sorted(one.items()) for one in order.client_metrics]
+    answered = order.samples, order.count, order.clients, order.client_samples, sorted(order.metrics.items()), own_metrics
     files = [file.body for file in (version, state_file, *replies) if file is not None]
     kind = "renewed request" if order.renews_request else "strategy"  # it must not draw the numbers that ``update`` has drawn
     with seeded(kind, order.seed, order.round, secret=secret, inputs=[answered, *files]):
@@ -119,9 +120,8 @@ def _take_step(
         strategy.context.metrics.update(order.metrics)
     else:
         assert version is not None
-        reduced = Replies(
-            _reduce(version, replies), order.samples, order.count, order.clients or None, order.client_samples or None, order.metrics
-        )
+        clients = order.clients or None, order.client_samples or None
+        reduced = Replies(_reduce(version, replies), order.samples, order.count, *clients, order.metrics, order.client_metrics or None)
         method, state = strategy.update, strategy.update(decode_state(state_file, model), reduced)  # type: ignore[assignment]
     method = _innermost(method, "update")
     if state is None:

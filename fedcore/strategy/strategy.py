@@ -107,7 +107,9 @@ class Replies(Mapping[str, NDArray[Any]]):
     client_samples : sequence of int, or None
         The number of training samples of each of them, in the same order.
     metrics : mapping of str to float
-        Means of their training loss, as ``loss``, and of their other training metrics.
+        Means of their training loss, as ``loss``, and of their other training metrics. NaN if a metric is not finite at some client.
+    client_metrics : sequence of mappings, or None
+        The training metrics of each client, as far as its policy reveals them. None in a simulation and with secure aggregation.
     """
 
     tensors: Weights
@@ -116,6 +118,7 @@ class Replies(Mapping[str, NDArray[Any]]):
     clients: Sequence[int] | None = None
     client_samples: Sequence[int] | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
+    client_metrics: Sequence[Mapping[str, float]] | None = None
 
     def __getitem__(self, name: str) -> NDArray[Any]:
         return self.tensors[name]

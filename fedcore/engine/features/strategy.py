@@ -123,13 +123,14 @@ class StrategyRounds(Feature):
         """Return the `StepOrder` for the strategy's next step, and the sample counts."""
         spec, current, replies = self.state.spec, self.state.round, {}
         if current is not None:
-            training, own = current.training.training_fields(), [] if spec.simulation else sorted(current.counted)
+            own = [] if spec.simulation else sorted(current.counted)
             replies = {
                 "samples": current.samples,
                 "count": self._clients if spec.simulation else len(own),
                 "clients": tuple(own),
                 "client_samples": tuple(current.results[index].samples for index in own),
-                "metrics": training["train_metrics"] | ({} if training["train_loss"] is None else {"loss": training["train_loss"]}),
+                "client_metrics": tuple(current.results[index].values_or_nan for index in own if spec.masking is None),
+                "metrics": current.training.values_or_nan,
             }
         return {ORDER: asdict(spec.step_order) | replies, "strategy_samples": self._samples}
 

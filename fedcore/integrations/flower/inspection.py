@@ -41,7 +41,7 @@ def main() -> None:
 
     folder, nodes, file = sys.argv[1:]
     try:
-        run = ServerRun(FlowerProject.read(Path(folder)), json.load(sys.stdin), int(nodes), try_functions=True)
+        run = ServerRun(FlowerProject.read(Path(folder)), json.load(sys.stdin), int(nodes))
         found = asdict(run.begin())
         run.abandon()
     except (FlowerAppError, EntrypointError) as error:

@@ -101,6 +101,8 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
         notes.append(f"these settings of the app's federation are for Flower's runtime, and do not apply: {', '.join(unused)}")
     if settings.needs_each_reply:
         notes.append(f"{settings.needs_each_reply}, so the ServerApp sees each update, and the run cannot resume after a restart")
+    if settings.own_functions and (simulated or _is_secure(spec)):
+        notes.append(settings.hidden_replies_note)
     if spec["rounds"] > settings.rounds:
         notes.append(f"evaluation by the nodes is a round of its own, so the app's {settings.rounds} rounds take up to {spec['rounds']}")
     for note in notes:
@@ -133,7 +135,7 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
 def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: int, *, simulated: bool) -> Iterator[str]:
     """Yield the reasons why the app cannot run with these options."""
     train, evaluate = settings.sample_sizes(nodes)
-    is_secure = _get(spec, "security.secureAggregation.mode") == "required"
+    is_secure = _is_secure(spec)
     has_quorum = _get(spec, "quorum.percent") not in (None, 100) or _get(spec, "quorum.minWorkers") is not None
     if settings.rounds < 1:
         yield f"the app has {settings.rounds} rounds; it needs at least 1"
@@ -156,6 +158,10 @@ def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: in
             f"with secure aggregation, all rounds need the same number of nodes, but {train} train and {evaluate} evaluate; "
             "set fraction_evaluate to 0, or to the fraction that trains"
         )
+
+
+def _is_secure(spec: Mapping[str, Any]) -> bool:
+    return bool(_get(spec, "security.secureAggregation.mode") == "required")
 
 
 def _get(spec: Any, field: str) -> Any:

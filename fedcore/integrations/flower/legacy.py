@@ -16,7 +16,7 @@ from flwr.server import ServerConfig, SimpleClientManager
 from flwr.server.client_proxy import ClientProxy
 from flwr.server.strategy import FedAvg
 
-from fedcore.integrations.flower.records import numbers, to_weights
+from fedcore.integrations.flower.records import OWN_LOSS, numbers, to_weights
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -88,7 +88,14 @@ def _exchange(run: ServerRun, method: str, number: int, orders: Sequence[tuple[A
 
 def legacy_reply(method: str, weights: Weights, samples: int, metrics: Mapping[str, Any]) -> RecordDict:
     """Return what a ``NumPyClient`` replies with these metrics and, after training, these arrays of any shape and dtype."""
-    status, others = Status(Code.OK, ""), dict(metrics)
+    status, others = Status(Code.OK, ""), legacy_metrics(method, metrics)
     if method == "train":
         return compat.fitres_to_recorddict(FitRes(status, ndarrays_to_parameters(list(weights.values())), samples, others), keep_input=True)
-    return compat.evaluateres_to_recorddict(EvaluateRes(status, others.pop("loss", math.nan), samples, others))
+    return compat.evaluateres_to_recorddict(EvaluateRes(status, metrics.get("loss", math.nan), samples, others))
+
+
+def legacy_metrics(method: str, reported: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the dict of metrics that a ``NumPyClient`` has returned. That of an evaluation is separate from its loss."""
+    if method == "train":
+        return dict(reported)
+    return {"loss" if name == OWN_LOSS else name: value for name, value in reported.items() if name != "loss"}

@@ -15,6 +15,7 @@ from flwr.app import Context as FlowerContext
 from fedcore.integrations.flower.project import EVALUATING_NODES, FIRST_NODE_ID, RUN_ID, SERVER_ID, node_config
 from fedcore.integrations.flower.records import (
     EVALUATION_PREFIX,
+    OWN_LOSS,
     RecordPacker,
     decode_packed,
     encode_packed,
@@ -141,7 +142,10 @@ class InitializingNode(FlowerNode):
 def _metrics(content: RecordDict) -> dict[str, Any]:
     """Return the metrics of a reply. Those of a ``NumPyClient`` are spread over several records."""
     own = [record for name, record in content.config_records.items() if name in {"fitres.metrics", "evaluateres.metrics"}]
-    return {name: value for record in (*own, *content.metric_records.values()) for name, value in record.items()}
+    metrics = {name: value for record in (*own, *content.metric_records.values()) for name, value in record.items()}
+    if "loss" in (evaluation := content.config_records.get("evaluateres.metrics", {})):  # beside the loss that ``evaluate`` returns first
+        metrics[OWN_LOSS] = evaluation["loss"]
+    return metrics
 
 
 @lru_cache(maxsize=1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import json
+import math
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
 
 EVALUATION_PREFIX = "eval."
 """Prefix of a node's evaluation metrics, which are reported in the same way as those of its training."""
-_OWN_LOSS = "app_loss"
+OWN_LOSS = "app_loss"
+"""Name for a metric that the app calls ``loss``, where that name is taken."""
+_LIST_ITEM = re.compile(r"(.+)\[([0-9]{1,3})\]")
 _TREE = "tree"
 _NUMPY = "numpy.ndarray"
 _DTYPES = {dtype.name for dtype in CODES if dtype.kind in "biuf"}
@@ -138,7 +142,7 @@ def report_training(metrics: Mapping[str, Any]) -> dict[str, Any]:
     """Return training metrics as FedCore names them: it puts ``train_`` in front of each, so the app's ``train_loss`` becomes ``loss``."""
     reported = flatten_metrics(metrics)
     if "loss" in reported:
-        reported[_OWN_LOSS] = reported["loss"]
+        reported[OWN_LOSS] = reported["loss"]
     elif "train_loss" in reported:
         reported["loss"] = reported.pop("train_loss")
     return reported
@@ -146,21 +150,21 @@ def report_training(metrics: Mapping[str, Any]) -> dict[str, Any]:
 
 def restore_training(reported: Mapping[str, float]) -> dict[str, float]:
     """Undo the renaming of `report_training`."""
-    if _OWN_LOSS in reported:
-        return {name: value for name, value in reported.items() if name != _OWN_LOSS}
+    if OWN_LOSS in reported:
+        return {name: value for name, value in reported.items() if name != OWN_LOSS}
     return {"train_loss" if name == "loss" else name: value for name, value in reported.items()}
 
 
 def nest_metrics(flat: Mapping[str, float]) -> dict[str, Any]:
-    """Undo `flatten_metrics`."""
-    metrics: dict[str, Any] = {}
+    """Undo `flatten_metrics`. An item that was withheld becomes NaN, so that the following ones keep their positions."""
+    scalars: dict[str, Any] = {}
+    lists: dict[str, dict[int, float]] = {}
     for name, value in flat.items():
-        if name.endswith("[0]"):
-            base = name.removesuffix("[0]")
-            metrics[base] = [flat[item] for position in range(len(flat)) if (item := f"{base}[{position}]") in flat]
-        elif f"{name.rpartition('[')[0]}[0]" not in flat:
-            metrics[name] = value
-    return metrics
+        if item := _LIST_ITEM.fullmatch(name):
+            lists.setdefault(item[1], {})[int(item[2])] = value
+        else:
+            scalars[name] = value
+    return scalars | {name: [items.get(position, math.nan) for position in range(max(items) + 1)] for name, items in lists.items()}
 
 
 def numbers(metrics: object, prefix: str = "") -> dict[str, float]:

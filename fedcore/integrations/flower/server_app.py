@@ -70,21 +70,11 @@ class ServerRun:
         Number of nodes.
     initial : dict of ndarray, optional
         A node's initial arrays, of any shape and dtype, for a strategy that has none.
-    try_functions : bool
-        See `describe_strategy`.
     """
 
     current: ClassVar[ServerRun | None] = None
 
-    def __init__(
-        self,
-        project: FlowerProject,
-        run_config: Mapping[str, Any],
-        nodes: int,
-        initial: Weights | None = None,
-        *,
-        try_functions: bool = False,
-    ) -> None:
+    def __init__(self, project: FlowerProject, run_config: Mapping[str, Any], nodes: int, initial: Weights | None = None) -> None:
         if ServerRun.current is not None:
             ServerRun.current.abandon()
         ServerRun.current = self
@@ -98,7 +88,6 @@ class ServerRun:
         self.tested: dict[int, dict[str, Any] | None] = {}
         """Results of ``evaluate_fn`` by round. It is not called for a round that is here."""
         self.is_in_strategy = False
-        self._try_functions = try_functions
         self._final: Weights = {}
         self._events: SimpleQueue[ServerSettings | Exchange | Finished | BaseException] = SimpleQueue()
         self._replies: SimpleQueue[Sequence[Message] | None] = SimpleQueue()
@@ -174,7 +163,7 @@ class ServerRun:
         if self.strategy is not None:
             self.refuse(f"the ServerApp has started a second strategy; {_SUPPORTED}")
         self.strategy = strategy
-        self._wait(replace(describe_strategy(strategy, rounds, timeout, try_functions=self._try_functions), **changes))
+        self._wait(replace(describe_strategy(strategy, rounds, timeout), **changes))
 
     def test(self, server_round: int, evaluate: Callable[[], Mapping[str, Any] | None]) -> dict[str, Any] | None:
         """Return and record the server's own evaluation of a round, unless it is known from before a restart."""

@@ -21,8 +21,18 @@ class ServerSettings:
     """Fraction and minimum number of the nodes that train."""
     evaluate: tuple[float, int] = (1.0, 0)
     accepts_failures: bool = True
+    own_functions: str = ""
+    """Names of the arguments of stock FedAvg with which the app aggregates metrics itself."""
     node_initializes: bool = False
     """Whether a node may have to provide the initial arrays."""
+
+    @property
+    def hidden_replies_note(self) -> str:
+        """What the user has to know if the app has its own functions, and the metrics of single nodes are not available."""
+        return (
+            f"secure aggregation and simulation hide the metrics of single nodes, so {self.own_functions} will get their weighted means "
+            "as the reply of one node; a result that needs more, such as a maximum, differs from Flower's"
+        )
 
     def sample_sizes(self, nodes: int) -> tuple[int, int]:
         """Return how many of these nodes train and evaluate in a round."""

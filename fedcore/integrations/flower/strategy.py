@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import numpy as np
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 
+from fedcore._util.process.log import log_event
 from fedcore.integrations.flower.errors import FlowerAppError
-from fedcore.integrations.flower.legacy import WEIGHTED_BY, legacy_reply
+from fedcore.integrations.flower.legacy import WEIGHTED_BY, legacy_metrics, legacy_reply
 from fedcore.integrations.flower.project import FIRST_NODE_ID, FlowerProject
 from fedcore.integrations.flower.records import (
     EVALUATION_PREFIX,
@@ -22,17 +23,20 @@ from fedcore.integrations.flower.records import (
     unpack_records,
 )
 from fedcore.integrations.flower.server_app import Exchange, Finished, ServerRun
+from fedcore.integrations.flower.stock import own_function
 from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.strategy import Done, Replies, Request, Strategy
 from fedcore.tasks.seeds import seeded
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from fedcore.integrations.flower.settings import ServerSettings
     from fedcore.tasks.task import Weights
 
 _LENGTH_BYTES = 8
+_Report: TypeAlias = "tuple[int, Mapping[str, float]]"
+"""The number of examples and the flat metrics of one node, or of all together."""
 
 
 class _ServerAppStrategy(Strategy):
@@ -85,6 +89,7 @@ class _ServerAppStrategy(Strategy):
 class StockFedAvg(_ServerAppStrategy):
     """Runs a ServerApp with stock FedAvg. FedCore samples the nodes and takes the mean, which the app gets as the reply of one node.
 
+    A function with which the app aggregates metrics gets those of each node instead, unless they are hidden from the coordinator.
     The state has the model and the metrics of all rounds. After a restart, the app runs again and gets those replies without any training.
     """
 
@@ -100,10 +105,15 @@ class StockFedAvg(_ServerAppStrategy):
         exchange, packer = self._exchange, RecordPacker()
         message = _pack(exchange.messages[0], packer, by_name=True)
         config = {"message": json.dumps(message), "weighted_by": getattr(self.run.strategy, "weighted_by_key", WEIGHTED_BY)}
-        if exchange.method == "train":
-            return Request("train", state["model"], extra=packer.blobs, config=config, evaluate=False)
         settings: ServerSettings = self.pending["settings"]
         train, evaluate = settings.sample_sizes(self.context.clients)
+        if len(exchange.messages) != (planned := train if exchange.method == "train" else evaluate):
+            raise FlowerAppError(
+                f"the app's FedAvg now samples {len(exchange.messages)} nodes to {exchange.method}, but it started with {planned}; "
+                "to change a fraction or a minimum during the run, use an empty subclass of FedAvg"
+            )
+        if exchange.method == "train":
+            return Request("train", state["model"], extra=packer.blobs, config=config, evaluate=False)
         reply = {"samples": np.zeros(1, np.int64)}
         return Request("evaluate", state["model"], extra=packer.blobs, config=config, reply=reply, reduce="sum", partial=evaluate <= train)
 
@@ -114,27 +124,74 @@ class StockFedAvg(_ServerAppStrategy):
         if not self.pending["settings"].accepts_failures and replies.count < len(self._exchange.messages):  # a simulation would go on
             raise FlowerAppError(f"only {replies.count} of {len(self._exchange.messages)} nodes have replied, and accept_failures is False")
         if self._exchange.method == "train":
-            model, samples, metrics = {name: replies[name] for name in model}, replies.samples, restore_training(replies.metrics)
+            model, samples = {name: replies[name] for name in model}, replies.samples
         else:
             samples = int(replies["samples"][0])
-            metrics = {name.removeprefix(EVALUATION_PREFIX): value for name, value in replies.metrics.items()}
-        if isinstance(self._advance(self._pooled(model, samples, metrics)), Finished):
+        pooled, nodes = (samples, self._restore_names(replies.metrics)), self._reports_of_nodes(replies)
+        if isinstance(self._answer(model, pooled, nodes), Finished):
             return Done(model, evaluate=False)
-        return {"model": model, "history": [*history, (samples, metrics)], "tested": self.run.tested}
+        return {"model": model, "history": [*history, (pooled, nodes)], "tested": self.run.tested}
+
+    def _restore_names(self, reported: Mapping[str, float]) -> dict[str, float]:
+        if self._exchange.method == "train":
+            return restore_training(reported)
+        return {name.removeprefix(EVALUATION_PREFIX): value for name, value in reported.items()}
+
+    def _reports_of_nodes(self, replies: Replies) -> list[_Report]:
+        """Return what each node has reported, if the app has a function for that and the coordinator knows it."""
+        method = self._exchange.method
+        if own_function(self.run.strategy, method) is None:
+            return []
+        if replies.client_samples is None or replies.client_metrics is None:
+            log_event("flower_metrics_pooled", at="warning", message=self.pending["settings"].hidden_replies_note)
+            return []
+        reports = zip(replies.client_samples, replies.client_metrics, strict=True)
+        # A node that is outside the sample of an evaluation, or has no examples, answers without metrics.
+        return [(samples, self._restore_names(metrics)) for samples, metrics in reports if metrics or method == "train"]
 
     def _catch_up(self, state: Any) -> None:
         """Run the app again up to this state, unless this process already has it there."""
         if not self._attach(len(state["history"])):
             self._begin(state["model"], state["tested"])
-            for samples, metrics in state["history"]:
-                self._advance(self._pooled(state["model"], samples, metrics))
+            for pooled, nodes in state["history"]:
+                self._answer(state["model"], pooled, nodes)
+
+    def _answer(self, model: Weights, pooled: _Report, nodes: Sequence[_Report]) -> Exchange | Finished:
+        """Continue the app with the result of its exchange."""
+        if pooled[0] and (name := own_function(self.run.strategy, self._exchange.method)):
+            self._redirect_function(name, nodes or [pooled])
+        return self._advance(self._pooled(model, *pooled))
+
+    def _redirect_function(self, name: str, reports: Sequence[_Report]) -> None:
+        """Have the next call of the strategy's function for metrics get these reports, in place of the pooled reply."""
+        strategy, arguments = self.run.strategy, tuple[Any, ...]()
+        function = getattr(strategy, name)
+        if hasattr(strategy, "weighted_by_key"):
+            arguments = [self._records(*report) for report in reports], strategy.weighted_by_key
+        else:
+            arguments = ([(samples, legacy_metrics(self._exchange.method, metrics)) for samples, metrics in reports],)
+
+        def call(*_: Any) -> Any:
+            setattr(strategy, name, function)
+            try:
+                return function(*arguments)
+            except KeyError as error:
+                raise FlowerAppError(
+                    f"{name} needs {error}, but with stock FedAvg it gets only the numbers that the nodes reveal, in a record named "
+                    '"metrics"; to get whole replies, use an empty subclass of FedAvg'
+                ) from error
+
+        setattr(strategy, name, call)
+
+    def _records(self, samples: int, metrics: Mapping[str, float]) -> RecordDict:
+        return RecordDict({"metrics": MetricRecord(nest_metrics(metrics) | {self.run.strategy.weighted_by_key: samples})})
 
     def _pooled(self, model: Weights, samples: int, metrics: Mapping[str, float]) -> list[Message]:
         exchange, strategy = self._exchange, self.run.strategy
         if not samples:
             return []
         if hasattr(strategy, "weighted_by_key"):
-            content = RecordDict({"metrics": MetricRecord(nest_metrics(metrics) | {strategy.weighted_by_key: samples})})
+            content = self._records(samples, metrics)
             if exchange.method == "train":
                 content["arrays"] = to_record(model)
         else:

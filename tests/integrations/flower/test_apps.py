@@ -2,9 +2,13 @@
 
 import json
 from collections import Counter
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
+
+from fedcore.integrations.flower import versions
+from fedcore.integrations.flower.errors import FlowerAppError
 
 pytestmark = pytest.mark.examples
 
@@ -156,7 +160,7 @@ LEGACY = """
             return [array + config["step"] * self.index for array in arrays], 1 + self.index, {}
 
         def evaluate(self, arrays, config):
-            return config["loss"], 1 + self.index, {"accuracy": self.index / 10}
+            return config["loss"], 1 + self.index, {"accuracy": self.index / 10, "loss": 7}
 
     client = ClientApp(lambda context: Client(context.node_config["partition-id"]).to_client())
     server = ServerApp(server_fn=lambda context: ServerAppComponents(config=ServerConfig(2), strategy=strategy.FedAvg(
@@ -169,19 +173,73 @@ LEGACY = """
 """
 
 
-@pytest.mark.parametrize(
-    ("function", "expected", "is_stock"),
-    [
-        ('sum(n * one["accuracy"] for n, one in results) / sum(n for n, _ in results)', 0.2 / 3, True),
-        ('max(one["accuracy"] for _, one in results)', 0.1, False),
-        ('sum(min(n, 500) * one["accuracy"] for n, one in results) / sum(min(n, 500) for n, _ in results)', 0.2 / 3, False),
-    ],
-)
-def test_the_functions_of_a_server_fn_take_effect(write_app, run_app, function, expected, is_stock):
-    run = run_app(write_app(LEGACY % function))
-    assert ("needs more than the weighted means" not in run.output) == is_stock
-    assert run.summary["metrics"] == pytest.approx({"summary": expected, "loss": 1.0, "test_loss": 16.0, "test_round": 2})
+def test_the_functions_of_a_server_fn_take_effect_and_get_only_real_replies(write_app, run_app):
+    run = run_app(write_app(LEGACY % 'note("got", *results) or max(one["accuracy"] for _, one in results)'))
+    assert run.notes("got") == [[[1, {"accuracy": 0.0, "loss": 7}], [2, {"accuracy": 0.1, "loss": 7}]]] * 2
+    assert run.summary["metrics"] == pytest.approx({"summary": 0.1, "loss": 1.0, "test_loss": 16.0, "test_round": 2})
     assert run.weights["10"] == pytest.approx(16.0)
+
+
+FUNCTIONS = """
+    def largest(replies, key):
+        note("got", [dict(reply["metrics"]) for reply in replies])
+        names = {"train_loss", "accuracy"} & set(replies[0]["metrics"])
+        return MetricRecord({name: max(reply["metrics"][name] for reply in replies) for name in names})
+"""
+
+
+def test_a_function_gets_the_metrics_of_each_node_or_the_user_is_told(write_app, run_app):
+    app = write_app(CLIENT, FUNCTIONS, server("FedAvg(train_metrics_aggr_fn=largest, evaluate_metrics_aggr_fn=largest)"))
+    run = run_app(app, "--workers", 3, "--kill", "coordinator@3")
+    trained = [{"train_loss": index, "num-examples": index + 1} for index in range(3)]
+    evaluated = [{"accuracy": index / 10, "recalls": [index, 1], "num-examples": 10 - index} for index in range(3)]
+    assert all(replies in (trained, evaluated) for [replies] in run.notes("got"))
+    assert run.notes("result")[-1][1:3] == [dict.fromkeys("12", metrics) for metrics in ({"train_loss": 2}, {"accuracy": 0.2})]
+    assert run.summary["coordinator_restarts"] == 1
+    assert "weighted means" not in run.output
+    for option in ("--simulate", SECURE):
+        pooled = run_app(app, "--workers", 3, option)
+        assert "evaluate_metrics_aggr_fn will get their weighted means as the reply of one node" in pooled.output
+        assert "flower_metrics_pooled" in (pooled.folder / "run/logs/coordinator.log").read_text()
+        assert pooled.summary["metrics"] == pytest.approx({"accuracy": 2.5 / 27})
+
+
+def test_a_function_that_needs_more_than_metrics_fails_with_advice(write_app, run_app):
+    app = write_app(CLIENT, server("FedAvg(train_metrics_aggr_fn=lambda replies, key: replies[0]['arrays'])"))
+    assert "train_metrics_aggr_fn needs 'arrays'" in run_app(app, exit_code=1).summary["message"]
+
+
+@pytest.mark.parametrize("options", [[], ["--simulate"], [SECURE]], ids=["plain", "simulated", "secure"])
+def test_nan_at_one_node_is_nan_in_the_result_and_keeps_its_position(write_app, run_app, options):
+    metrics = "accuracy=0.5 if index else np.nan, recalls=[np.nan, 0.5, 0.5 if index else np.nan, 0.25, np.nan]"
+    app = write_app(CLIENT.replace("accuracy=index / 10, recalls=[index, 1]", metrics), server("FedAvg()"))
+    run = run_app(app, "--workers", 4, *options)
+    np.testing.assert_equal(run.notes("result")[0][2]["2"], {"accuracy": np.nan, "recalls": [np.nan, 0.5, np.nan, 0.25, np.nan]})
+    assert run.summary["metrics"] == {"recalls[1]": 0.5, "recalls[3]": 0.25}
+
+
+def test_a_fraction_that_changes_during_the_run_fails_the_job(write_app, run_app):
+    change = "evaluate_fn=lambda number, arrays: setattr(strategy, 'fraction_train', 0.5 + number / 2)"
+    app = write_app(CLIENT, server("(strategy := FedAvg(fraction_train=0.5, min_train_nodes=1))", change))
+    assert "now samples 2 nodes to train, but it started with 1" in run_app(app, exit_code=1).summary["message"]
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ("", None),
+        ("import numpy, flwr.server.strategy.fedavg as module; module.aggregate_inplace = lambda _: [numpy.zeros(1)]", "gives"),
+        ("import flwr.app; del flwr.app.Metadata", "ImportError"),
+    ],
+    ids=["compatible", "other arithmetic", "other names"],
+)
+def test_a_newer_flower_has_to_pass_the_self_test(tmp_path, monkeypatch, change, problem):
+    (tmp_path / "sitecustomize.py").write_text(change)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(versions, "NEWEST", (1, 0))
+    versions.run_self_test.cache_clear()
+    with pytest.raises(FlowerAppError, match=rf"fails FedCore's self-test.*{problem}") if problem else nullcontext():
+        versions.check_flwr_version()
 
 
 def test_a_failed_node_is_not_accepted_if_the_strategy_says_so(write_app, run_app):

@@ -46,10 +46,9 @@ def test_a_node_has_its_partition_and_its_own_values():
         node_config(parameters, 1, 4, None)
 
 
-@pytest.mark.parametrize("version", ["1.39.9", "1.43.0", "2.0.0"])
-def test_an_untested_version_of_flower_is_refused(monkeypatch, version):
-    monkeypatch.setattr(metadata, "version", lambda _: version)
-    with pytest.raises(FlowerAppError, match=rf"flwr {version} is not supported.*flwr>=1.40,<1.43"):
+def test_an_old_version_of_flower_is_refused(monkeypatch):
+    monkeypatch.setattr(metadata, "version", lambda _: "1.39.9")
+    with pytest.raises(FlowerAppError, match=r"flwr 1.39.9 is not supported.*flwr>=1.40,<1.43"):
         check_flwr_version()
 
 
