@@ -98,9 +98,9 @@ spec:
                         pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$
                         maxLength: 256
                       args:
-                        description: 'Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{epochs}`` are replaced by the worker''s index, the number of workers,
+                        description: 'Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker''s index, the number
 
-                          the worker''s data path, and the number of epochs in the whole job.'
+                          of workers, the worker''s data path, the number of epochs in the whole job, and ``spec.seed``.'
                         type: array
                         maxItems: 64
                         default: []

@@ -180,8 +180,8 @@ class ScriptSpec(Model):
     path: Annotated[str, Field(max_length=256, json_schema_extra={"pattern": _SCRIPT_PATH}), AfterValidator(_script_path)]
     """Python file, relative to the job file or to the Python path."""
     args: tuple[Annotated[str, Field(max_length=1024)], ...] = Field((), max_length=64, strict=False)
-    """Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{epochs}`` are replaced by the worker's index, the number of workers,
-    the worker's data path, and the number of epochs in the whole job."""
+    """Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker's index, the number
+    of workers, the worker's data path, the number of epochs in the whole job, and ``spec.seed``."""
     processes: int = Field(1, ge=1, le=64)
     """Processes of each worker, such as one per GPU. More than one are started with ``torchrun``."""
 

@@ -289,6 +289,7 @@ def _substitute(argument: str, context: Context) -> str:
     values = {
         "{index}": context.index,
         "{replicas}": context.replicas,
+        "{seed}": context.seed,
         "{epochs}": None if context.planned_epochs is None else math.ceil(context.planned_epochs - _ROUNDING),
         "{data}": None if context.data_dir is None else context.data_dir.absolute(),
     }

@@ -8,11 +8,12 @@ from math import floor, log10
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import first_names, one_line
 from fedcore.local.sweep.grid import describe, short_names
 from fedcore.protocol.events import RolledBack, VersionEvaluated
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import EVENTS
+from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.reporting.run_directory import read_events
 from fedcore.reporting.run_state import RunState
 from fedcore.reporting.summary import describe_caveats, metric_source
@@ -43,6 +44,8 @@ class TrialResult:
     """As in summary.json; empty if the run has not started."""
     curve: Mapping[int, float]
     """The main metric by round."""
+    model_digest: str | None = None
+    """Checksum of the final model, if there is one."""
 
     @property
     def phase(self) -> str:
@@ -98,6 +101,12 @@ class SettingResult:
         """``evaluation.target`` of the setting's job."""
         return self.runs[0].trial.job.spec.evaluation.target
 
+    @property
+    def identical_seeds(self) -> list[int]:
+        """The seeds of the successful runs whose final model has the same bytes as that of another one."""
+        counts = Counter(run.model_digest for run in self.succeeded)
+        return [run.trial.seed for run in self.succeeded if run.model_digest is not None and counts[run.model_digest] > 1]
+
     def spread(self, column: str) -> Spread:
         """Summarize a column over the runs that have a value for it."""
         return Spread.of([values[column] for run in self.runs if column in (values := run.values)])
@@ -119,9 +128,8 @@ def read_trial(trial: Trial, run_dir: Path) -> TrialResult:
     summary = read_summary(run_dir)
     main = summary.get("main_metric", "")
     evaluations = RunState.of(read_events(run_dir / EVENTS, VersionEvaluated, RolledBack)).measured
-    return TrialResult(
-        trial, run_dir, summary, {number: metrics[main] for number, metrics in sorted(evaluations.items()) if main in metrics}
-    )
+    curve = {number: metrics[main] for number, metrics in sorted(evaluations.items()) if main in metrics}
+    return TrialResult(trial, run_dir, summary, curve, hash_file(run_dir / MODEL) if (run_dir / MODEL).exists() else None)
 
 
 class SweepResults:
@@ -174,7 +182,7 @@ class SweepResults:
         return notes
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each run that has failed or whose result has a flaw."""
+        """Return a sentence for each run that has failed or whose result has a flaw, and for each setting whose seeds have no effect."""
         sentences = []
         for run in self.runs:
             name, summary = describe((*run.trial.setting, ("seed", str(run.trial.seed)))), run.summary
@@ -182,6 +190,13 @@ class SweepResults:
                 sentences.append(f"{name} failed ({summary['reason']}): {summary['message']}; see {run.run_dir}")
             elif run.phase == Phase.SUCCEEDED:
                 sentences += [f"{name}: {caveat}" for caveat in describe_caveats(summary)]
+        for result in self.settings:
+            if seeds := result.identical_seeds:
+                where = f"{describe(result.setting)}: " if result.setting else ""
+                is_script = result.runs[0].trial.job.spec.task.script is not None
+                advice = "pass {seed} in task.script.args" if is_script else "derive it from spec.seed"
+                problem = f"seeds {first_names([*map(str, seeds)], 8)} gave identical models, so they are not independent repetitions"
+                sentences.append(f"{where}{problem}; if your code sets its own seed, {advice}")
         return [one_line(sentence) for sentence in sentences]
 
     def setting_rows(self) -> list[dict[str, Any]]:

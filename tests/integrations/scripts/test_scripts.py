@@ -179,6 +179,13 @@ def test_mistakes_are_named(tmp_path, old, new, message):
     assert re.search(message, caught.value.message)
 
 
+@pytest.mark.slow
+def test_the_seed_of_the_job_reaches_the_arguments(tmp_path):
+    (tmp_path / "train.py").write_text(WALK.replace("np.zeros(2)", "np.full(2, float(index))"))
+    task = load_script("train.py", tmp_path)(Context(0, 1, 7, {"args": "{seed}"}))
+    assert task.initial_weights(0)["w"].tolist() == [7, 7]
+
+
 def test_a_missing_or_invalid_file_is_found_before_it_runs(tmp_path):
     with pytest.raises(EntrypointError, match="there is no script"):
         load_script("absent.py", tmp_path)

@@ -1,5 +1,6 @@
 """Table and plot, from outcomes of runs that are given by hand."""
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -58,6 +59,12 @@ def test_the_table_says_how_many_seeds_each_value_covers(results):
     _, target, means = results.notes()
     assert "only the seeds that reached it" in target
     assert means.endswith("pooled data: f1.")
+
+
+def test_seeds_that_give_identical_models_get_a_warning(results):
+    runs = [replace(run, model_digest=digest) for run, digest in zip(results.runs, "abaccdeee", strict=True)]
+    [warning] = set(SweepResults(runs).warnings()) - set(results.warnings())
+    assert warning.startswith("kind=mixed: seeds 0, 2 gave identical models")
 
 
 def test_rows_have_no_values_of_failed_runs(results):
