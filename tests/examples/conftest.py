@@ -14,6 +14,7 @@ from fedcore.spec.loading import load_job
 from fedcore.tasks import Context, Work
 from fedcore.tasks.task import creating_task
 from support import warm
+from support.delivered import assert_reported, evaluate_delivered
 
 TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
 
@@ -22,7 +23,8 @@ TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
 def run_template(tmp_path):
     """Create a project from a template, run its job with the options, and return the run directory.
 
-    All workers take part in all rounds with the same work, however busy the machine is.
+    All workers take part in all rounds with the same work, however busy the machine is. The run must report the metrics of the
+    model that it delivers. Scripts and ``statistics`` have no task that evaluates, so their tests check that themselves.
     """
 
     def run(name, *options):
@@ -31,6 +33,9 @@ def run_template(tmp_path):
         command = [sys.executable, "-m", "fedcore.cli.main", "run", tmp_path / "project/job.yaml", "--run-dir", tmp_path / "run", *options]
         done = warm.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=500)
         assert done.returncode == 0, done.stdout + done.stderr
+        spec = load_job(tmp_path / "project/job.yaml").spec
+        if spec.task.script is None and name != "statistics":
+            assert_reported(tmp_path / "run", evaluate_delivered(spec, tmp_path / "project", tmp_path / "run"))
         return tmp_path / "run"
 
     return run

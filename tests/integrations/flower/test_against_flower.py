@@ -1,6 +1,7 @@
 """The apps in examples/flower give what Flower's own simulation gives. With ``-s``, the differences are printed."""
 
 import json
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,28 @@ pytestmark = pytest.mark.examples
 
 ROOT = Path(__file__).parents[3]
 NODES = 3
+
+
+def evaluate_afresh(app, weights):
+    """Return the accuracy of a delivered model on the validation data of all nodes, with the app's own functions."""
+    task = runpy.run_path(str(next(app.glob("*/task.py"))))
+    samples, accuracies = [], []
+    for node in range(NODES):
+        if app.name == "pytorch":
+            import torch
+
+            model, (_, data) = task["create_model"](), task["load_data"](node, NODES)
+            model.load_state_dict({name: torch.tensor(weights[name]) for name in model.state_dict()})
+            count, accuracy = len(data), task["test"](model, data)
+        elif app.name == "scikit-learn":
+            _, (x, y) = task["load_data"](node, NODES)
+            count, accuracy = len(y), task["create_model"]([weights["0"], weights["1"]]).score(x, y)
+        else:
+            _, (x, y) = task["load_data"](node)
+            count, accuracy = len(y), task["test"]([weights["0"], weights["1"]], x, y)[1]
+        samples.append(count)
+        accuracies.append(accuracy)
+    return np.average(accuracies, weights=samples)
 
 
 @pytest.mark.parametrize("name", ["numpy", "scikit-learn", "pytorch", "numpy-client", "custom-strategy"])
@@ -32,6 +55,7 @@ def test_an_app_gives_the_same_result_as_in_flower(name, run_app, tmp_path):
     assert difference <= 1e-6
     assert accuracy > 0.7
     assert accuracy == pytest.approx(expected_accuracy, abs=0.005)
+    assert accuracy == pytest.approx(evaluate_afresh(app, run.weights), rel=1e-6)
 
     if name != "custom-strategy":
         killed = run_app(app, "--workers", NODES, "--kill", "coordinator@3")

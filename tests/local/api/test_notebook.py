@@ -5,6 +5,7 @@ import pytest
 from nbclient import NotebookClient
 
 from fedcore.spec.loading import load_job
+from support.delivered import reported_metrics
 from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
@@ -21,6 +22,8 @@ def test_the_notebook(tmp_path):
     assert said.text.startswith("✔ Succeeded: 6 rounds in ")
     assert rounds.data["text/html"].count("<tr>") == 7
     assert float(accuracy.text.partition("%")[0]) > 85
+    first = min(tmp_path.glob("runs/*/summary.json"), key=lambda path: path.stat().st_mtime).parent
+    assert accuracy.text.startswith(f"{reported_metrics(first)['accuracy']:.1%} ")  # the cell evaluates the delivered weights
     assert stopped.text.startswith("Stopped runs/")
     (tmp_path / "job.yaml").write_text(job.text)
     assert load_job(tmp_path / "job.yaml").spec.workers.replicas == 4
