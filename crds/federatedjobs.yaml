@@ -1041,8 +1041,6 @@ spec:
               rule: '!(has(self.evaluation.target) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
             - message: 'evaluation.patience cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
               rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
-            - message: 'evaluation.baselines cannot be used with task.script: it currently needs to create the task a second time, but a second run of a script would overwrite the files of the first; remove one of the two'
-              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.task.script))'
           status:
             description: State of the job, written by the operator.
             type: object

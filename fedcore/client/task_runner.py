@@ -59,6 +59,8 @@ class TaskRunner:
         Folder in which the task keeps its state. It is created if the task asks for it.
     rounded : callable (samples) -> int
         Rounds a sample count to the precision that the site is willing to reveal.
+    is_baseline : bool
+        See `fedcore.tasks.Context`.
 
     Raises
     ------
@@ -78,6 +80,8 @@ class TaskRunner:
         options: WorkerOptions,
         state_dir: Path,
         rounded: Callable[[int], int] = int,
+        *,
+        is_baseline: bool = False,
     ) -> None:
         self._slow = options.slow
         self._model_file = options.model_file
@@ -97,6 +101,7 @@ class TaskRunner:
             data_dir=options.data_dir,
             job_dir=options.job_dir,
             planned_epochs=welcome.planned_epochs,
+            is_baseline=is_baseline,
             state_dir=state_dir,
             site_dir=options.site_dir,
             statistics=StatisticsPolicy(options.columns, options.person, options.min_count) if options.columns else None,

@@ -22,7 +22,6 @@ class Capability(Enum):
     PUBLIC_SAMPLE = "a sample of fixed size that may be published"
     PUBLIC_NORMS = "to publish something about the norm of each update"
     EXACT_TRAINING = "to train and evaluate without noise"
-    SECOND_TASK = "to create the task a second time"
     OWN_TASK = "a worker that runs the task itself"
     BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
     PLAIN_AGGREGATE = "an aggregate to step towards"

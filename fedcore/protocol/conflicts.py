@@ -88,7 +88,6 @@ OTHER_REPLIES = Option(
 BASELINES = Option(
     "evaluation.baselines",
     needs={Capability.DELTA, Capability.EXACT_TRAINING, Capability.REPEATABLE},
-    needs_for_now={Capability.SECOND_TASK},
 )
 FINAL_EVALUATION_ONLY = Option("evaluation.everyRounds", (0,), removes={Capability.EARLY_STOP: "only the final model is evaluated"})
 TARGET = Option("evaluation.target", needs={Capability.EARLY_STOP})
@@ -103,7 +102,6 @@ SCRIPT = Option(
     "task.script",
     needs={Capability.OWN_WORKER, Capability.DELTA},
     needs_for_now={Capability.EXACT_TRAINING},
-    removes={Capability.SECOND_TASK: "a second run of a script would overwrite the files of the first"},
     advice="write the script as a task (task.entrypoint)",
 )
 

@@ -293,6 +293,9 @@ class Context:
         The thresholds of the site's policy for `fedcore.models.regression`; None if the worker has no policy.
     planned_epochs : float or None
         For a script: the job's rounds times its maximum number of epochs per round, when this worker registered.
+    is_baseline : bool, default False
+        Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has finished. It has its own ``state_dir``,
+        and should not overwrite the other task's files.
     """
 
     index: int
@@ -309,6 +312,7 @@ class Context:
     job_dir: Path | None = None
     regression: RegressionLimits | None = field(default=None, kw_only=True)
     planned_epochs: float | None = field(default=None, kw_only=True)
+    is_baseline: bool = field(default=False, kw_only=True)
 
     @property
     def evaluate_only(self) -> bool:

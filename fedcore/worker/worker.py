@@ -275,9 +275,11 @@ class WorkerLoop:
             report: UpdateReport | None = client.finish(order, model)
         else:
             start = WeightsFile(self._versions.download(order.baseline.start))
+            with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+                federated = self._baselines.evaluate_final(order, model)
             finished = client.finish(order, model.copy())
             with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
-                report = self._baselines.compare(order, finished, start, model, activity)
+                report = self._baselines.compare(order, finished, start, federated, activity)
         self._finished = None if report is None else _Answered(order, Contribution(report))
         return None if self._finished is None else self._finished.contribution
 

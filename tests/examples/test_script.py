@@ -1,5 +1,6 @@
 """The template `script`: its model is the mean that one gets by hand, and its metrics are those of that model."""
 
+import json
 import runpy
 import sys
 
@@ -9,6 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 import fedcore
+from fedcore._util.process.landlock import landlock_version
 from support.delivered import assert_reported
 from tests.examples.conftest import TEMPLATES
 
@@ -60,3 +62,17 @@ def test_it_trains_the_mean_and_reports_the_metrics_of_that_model(run_template, 
         results.append(site["evaluate"]())
     assert_reported(run_dir, {name: np.mean([result[name] for result in results]) for name in ("loss", "accuracy")})
     assert min(result["accuracy"] for result in results) > 0.9
+
+
+@pytest.mark.skipif(not landlock_version(), reason="needs Landlock")
+def test_each_baseline_is_the_script_alone_and_the_saved_models_stay(run_template, tmp_path, monkeypatch):
+    run_dir = run_template("script", "--no-report", "--set", "spec.evaluation.baselines=true")
+    monkeypatch.chdir(tmp_path)
+    for index in range(3):
+        saved = dict(torch.load(tmp_path / f"project/model-{index}.pt"))
+        torch.testing.assert_close(saved, load_file(run_dir / "model.safetensors"), rtol=0, atol=0)
+        monkeypatch.setattr(sys, "argv", ["train.py", f"--site={index}"])
+        alone = runpy.run_path(str(TEMPLATES / "script/train.py"))["evaluate"]()
+        _, baseline = json.loads((run_dir / f"state/worker-{index}/comparison.json").read_text())["scores"]
+        print(f"site {index}: baseline {baseline['metrics']}, script alone {alone}")
+        assert {"samples": baseline["samples"], **baseline["metrics"]} == pytest.approx(alone, rel=1e-6)

@@ -94,6 +94,11 @@ def walk_project(folder: Path, *, ignored_code: bool = False, also_ignore: Colle
     return walk(folder, ((folder, GitIgnoreSpec.from_lines(_IGNORED + _LETTERS)),), frozenset(), ignored=False)
 
 
+def is_tool_folder(folder: Path) -> bool:
+    """Return whether a folder belongs to version control, an environment, a cache, a run, a sweep or a site."""
+    return folder.name in _TOOL_FOLDERS or any((folder / name).exists() for name in _TOOL_MARKERS | _RUN_MARKERS)
+
+
 def project_digest(files: Mapping[str, str]) -> str:
     """Return one SHA-256 for the checksums of files, given by their relative paths."""
     return hashlib.sha256(json.dumps(sorted(files.items())).encode()).hexdigest()

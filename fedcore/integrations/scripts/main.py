@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fedcore.integrations.scripts import loop
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, ScriptJob, ScriptReply
+from fedcore.integrations.scripts.sandbox import confine, explain_denial
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
 
@@ -20,6 +21,8 @@ from fedcore.tasks.seeds import SeedSecret, seeded
 def main() -> None:
     """Run the script, and tell the worker how it has ended."""
     job = ScriptJob(**json.loads(os.environ.pop(JOB_VARIABLE)))
+    if job.writable:
+        confine(job.writable)
     _end_with_worker()
     connection = Client(job.socket, "AF_UNIX")
     rank = int(os.environ["RANK"]) if job.processes > 1 else 0
@@ -34,9 +37,9 @@ def main() -> None:
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
-            known = isinstance(error, TaskSetupError)
+            message = describe_error(error) + (explain_denial(error) if job.writable else "")
             reply = ScriptReply.REFUSED if isinstance(error, TaskRefusedError) else ScriptReply.FAILED
-            connection.send((reply, (error.message, error.detail) if known else (describe_error(error), str(error))))  # type: ignore[attr-defined]  # if known
+            connection.send((reply, (error.message, error.detail) if isinstance(error, TaskSetupError) else (message, str(error))))
             sys.exit(1)
     connection.send((ScriptReply.ENDED, None))
 

@@ -30,6 +30,8 @@ class ScriptJob:
     seed_secret: str = field(default="", repr=False)
     always_secret: bool = False
     """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""
+    writable: list[str] = field(default_factory=list)
+    """For a baseline, the only folders that the script may write to, starting with its own. Otherwise empty."""
 
 
 class ScriptCommand(Enum):

@@ -25,6 +25,7 @@ import numpy as np
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
 from fedcore.integrations.scripts.pickling import state_file
+from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project import find_script
@@ -68,7 +69,10 @@ class ScriptTask:
         self._job = ScriptJob("", argv, seed, context.index, context.replicas, _processes(context), context.planned_epochs, str(files))
         if (secret := current_secret()) is not None:
             self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
-        self._script: _Script | None = _Script(folder, self._job)
+        if context.is_baseline:
+            self._folder = copy_project(folder, context.state_dir, context.data_dir)
+            self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
+        self._script: _Script | None = _Script(self._folder, self._job)
         self._description = self._script.descriptions[0]
         self._keep([one.snapshot for one in self._script.descriptions])
         self._initial_files = self._state_files()

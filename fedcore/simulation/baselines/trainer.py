@@ -65,15 +65,30 @@ class BaselineTrainer:
         self._evaluate = evaluate
         self._state_dir = state_dir
 
+    def evaluate_final(self, order: TaskOrder, final: WeightsFile) -> dict[int, ClientMetrics] | str:
+        """Return each client's evaluation of the final global model, or why it has failed.
+
+        Call this before the task finishes, because a script ends then, and would have to start again.
+        """
+        try:
+            return {index: ClientMetrics.of_evaluation(one) for index, one in self._evaluate(_as_evaluation(order), final).items()}
+        except WorkerExitError as error:
+            return error.status.message[:MAX_REASON_CHARS]
+
     def compare(
-        self, order: TaskOrder, report: UpdateReport, start: WeightsFile, final: WeightsFile, activity: Activity
+        self, order: TaskOrder, report: UpdateReport, start: WeightsFile, federated: Mapping[int, ClientMetrics] | str, activity: Activity
     ) -> UpdateReport | None:
-        """Return ``report`` with the scores of all models, or with the reason why some are missing. None if the activity was superseded."""
+        """Return ``report`` with the scores of all models, or with the reason why some are missing. None if the activity was superseded.
+
+        ``federated`` is the result of `evaluate_final`.
+        """
         folder = temporary_state_dir() if self._state_dir is None else self._state_dir / ".fedcore" / "baseline"
         shutil.rmtree(folder, ignore_errors=True)
         scores: list[ModelScore] = []
         try:
-            problem = self._collect(order, model_file(start), final, activity, folder, scores)
+            problem = (
+                federated if isinstance(federated, str) else self._collect(order, model_file(start), federated, activity, folder, scores)
+            )
         except WorkerExitError as error:
             problem = error.status.message[:MAX_REASON_CHARS]
         finally:
@@ -91,11 +106,16 @@ class BaselineTrainer:
         return report.model_copy(update={"scores": tuple(scores), "baseline_problem": problem})
 
     def _collect(
-        self, order: TaskOrder, start: WeightsFile, final: WeightsFile, activity: Activity, folder: Path, scores: list[ModelScore]
+        self,
+        order: TaskOrder,
+        start: WeightsFile,
+        federated: Mapping[int, ClientMetrics],
+        activity: Activity,
+        folder: Path,
+        scores: list[ModelScore],
     ) -> str:
         """Add the scores as they become known, and return why the pooled model is missing, if it is."""
-        evaluation = order.model_copy(update={"kind": TaskKind.EVALUATE, "baseline": None})
-        federated = {index: ClientMetrics.of_evaluation(one) for index, one in self._evaluate(evaluation, final).items()}
+        evaluation = _as_evaluation(order)
         scores += [_score("federated", None, index, one) for index, one in federated.items() if one.samples]
         runners = dict(self._create_runners(folder))
         initial = {index: deepcopy(runner.state) for index, runner in runners.items()}
@@ -138,7 +158,7 @@ class BaselineTrainer:
                 yield index, runner
 
     def _create_runner(self, create_task: Callable[[Context], Task], index: int, folder: Path) -> TaskRunner:
-        return TaskRunner(create_task, self._welcome.model_copy(update={"index": index}), self._options, folder)
+        return TaskRunner(create_task, self._welcome.model_copy(update={"index": index}), self._options, folder, is_baseline=True)
 
     def _train(self, runner: TaskRunner, index: int, order: TaskOrder, start: WeightsFile, activity: Activity) -> WeightsFile:
         assert order.baseline is not None
@@ -176,6 +196,10 @@ class BaselineTrainer:
             together = combine(one for one in evaluations.values() if not one.is_empty)
             scores.append(_score(kind, trained_on, None, ClientMetrics(together.samples, together.pool().values)))
         return scores
+
+
+def _as_evaluation(order: TaskOrder) -> TaskOrder:
+    return order.model_copy(update={"kind": TaskKind.EVALUATE, "baseline": None})
 
 
 def _parse_config(text: str) -> dict[str, Any]:

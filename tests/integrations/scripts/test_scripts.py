@@ -202,7 +202,6 @@ def spec_of(task, **more):
     [
         ({}, {"simulation": {"clients": 4}}, "cannot be used with simulation"),
         ({}, {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}}, "with a strategy that does more than train"),
-        ({}, {"evaluation": {"baselines": True}}, "would overwrite the files"),
         ({"entrypoint": "a:b"}, {}, "exactly one of entrypoint and script"),
         ({"parameters": {"a": "b"}}, {}, "use script.args"),
         ({"script": {"path": "../train.py"}}, {}, "invalid path"),

@@ -44,8 +44,10 @@ def job_epochs() -> float:
 
 
 def own_folder(folder: str) -> str:
-    """Return a subfolder for this worker if the job has several, which may share a disk."""
+    """Return a subfolder for this worker if the job has several, which may share a disk. A baseline gets a folder of its own."""
     job = current_job()
+    if job is not None and job.writable:
+        return job.writable[0] + "/output" + os.path.abspath(folder)  # noqa: PTH100 - as below
     return folder if job is None or (job.index, job.replicas) == (0, 1) else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
 
 

@@ -1,0 +1,104 @@
+"""Run a script a second time, for a baseline, without touching the files of its first run.
+
+The second run starts in a copy of the project, so relative paths and those built from ``__file__`` work as before. An absolute path cannot
+be redirected without privileges, so the kernel denies writes outside the copy. The script is ended inside its loop, so the code after the
+loop never runs.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedcore._util.files.project import is_tool_folder
+from fedcore._util.process.landlock import landlock_version, restrict_writes
+from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.progress import report_progress
+from fedcore.tasks.project import Project
+from fedcore.tasks.task import temporary_state_dir
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+_SHARE_OF_DISK = 0.2
+"""Of the free space, the most that a copy may take. Several workers and the coordinator may share the disk."""
+
+
+def copy_project(project: Path, sandbox: Path, data: Path | None) -> Path:
+    """Copy a project into the folder ``sandbox``, and return the copy.
+
+    The site's ``data``, environments, run directories and everything outside the project are linked instead, so ``../data`` can be read.
+
+    Raises
+    ------
+    TaskSetupError
+        This system cannot confine a script, or the project is too large or cannot be copied.
+    """
+    if not landlock_version():
+        raise TaskSetupError("the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the files of the federated run")
+    project, root = project.resolve(), sandbox / "copy"
+    try:
+        root.mkdir()
+        # Keeps the copy out of other copies, and its code out of the checksum that a site has approved.
+        (root / "CACHEDIR.TAG").write_text("Signature: 8a477f597d28d172789f06886806bc55\n", "ascii")
+        copied = {} if Project(project, ()).is_installed else dict(_list_copied(project, data and data.resolve()))
+        if (size := sum(copied.values())) > _SHARE_OF_DISK * shutil.disk_usage(root).free:
+            advice = "move the data out of it, and leave a symbolic link"
+            raise TaskSetupError(f"a baseline needs a copy of the project, whose {size / 1e9:.1f} GB are too much for the disk; {advice}")
+        _copy(Path(project.anchor), root / "root", {project, *project.parents, *copied})
+    except OSError as error:
+        raise TaskSetupError(f"cannot copy the project for a baseline: {error.strerror}", str(error)) from error
+    return root / "root" / project.relative_to(project.anchor)
+
+
+def writable_folders(project: Path, sandbox: Path) -> list[str]:
+    """Return where a baseline may write: ``sandbox``, a new temporary folder, devices, and the caches that libraries lock or fill."""
+    caches = [os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), os.environ.get("HF_HOME")]  # noqa: PTH111 - never raises
+    shared = [Path(folder).resolve() for folder in ("/dev", "/proc", *caches) if folder and Path(folder).is_dir()]
+    # The temporary folder is not in the sandbox, whose path may be too long for the sockets of a DataLoader.
+    folders = [sandbox.resolve(), temporary_state_dir(), *(folder for folder in shared if not project.resolve().is_relative_to(folder))]
+    return list(map(str, folders))
+
+
+def confine(writable: Sequence[str]) -> None:
+    """Let this process write only to the result of `writable_folders`."""
+    os.environ["TMPDIR"] = tempfile.tempdir = writable[1]
+    restrict_writes(map(Path, writable))
+
+
+def explain_denial(error: BaseException) -> str:
+    """Return advice to append to the description of a confined script's error, if it may come from the confinement."""
+    denied = isinstance(error, PermissionError) or any(text in str(error) for text in ("Permission denied", "cannot be opened"))
+    return "; a baseline can write only to its copy of the project, so use a relative path, or write after the loop" if denied else ""
+
+
+def _list_copied(folder: Path, data: Path | None) -> Iterator[tuple[Path, int]]:
+    """Yield the files and folders to copy, with their sizes in bytes."""
+    for path in folder.iterdir():
+        if path == data or path.is_symlink() or not os.access(path, os.R_OK):
+            continue
+        with suppress(FileNotFoundError):  # another worker's script may still be running here
+            if path.is_file():
+                yield path, path.stat().st_size
+            elif path.is_dir() and not is_tool_folder(path):
+                yield path, 0
+                yield from _list_copied(path, data)
+                report_progress()
+
+
+def _copy(source: Path, target: Path, copied: set[Path]) -> None:
+    if source not in copied:
+        target.symlink_to(source)
+    elif source.is_dir():
+        target.mkdir()
+        # A folder above the project may not be listable.
+        for path in source.iterdir() if os.access(source, os.R_OK) else [one for one in copied if one.parent == source != one]:
+            with suppress(FileNotFoundError):
+                _copy(path, target / path.name, copied)
+    else:
+        shutil.copy2(source, target)
+        report_progress()
