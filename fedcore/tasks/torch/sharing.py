@@ -8,7 +8,6 @@ register, and checked after every training.
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
-from itertools import chain
 from typing import TYPE_CHECKING, TypeAlias
 
 import xxhash
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
 
 Share: TypeAlias = "str | Sequence[str] | Callable[[str, Tensor], bool]"
 _SAMPLED_VALUES = 4096
+_REPACKS = "support_avx512bf16_for_cpu"
 
 
 def default_share(module: nn.Module) -> Share:
@@ -91,10 +91,11 @@ class FrozenTensors:
 
     def __init__(self, module: nn.Module, names: Sequence[str]) -> None:
         self._module = module
+        if names:
+            _prevent_repacking(module)
         tensors = named_tensors(module) if names else {}
         self._hashes = {name: hash_tensors({name: tensors[name]}) for name in names}
-        registered = _registered(module)
-        self._marks = {name: _mark(tensors[name]) for name in names if id(tensors[name]) in registered}
+        self._marks = {name: _mark(tensors[name]) for name in names}
 
     @property
     def fingerprint(self) -> str:
@@ -134,13 +135,13 @@ def _select(tensors: Mapping[str, Tensor], share: Share, fixed: set[str]) -> lis
 
 def _fixed_names(module: nn.Module, tensors: Mapping[str, Tensor], *, frozen_parts_train: bool) -> set[str]:
     """Return the names of the tensors that training is not expected to change."""
-    registered, frozen_parts = _registered(module), tuple(frozen_modules(module))
+    frozen_parts = tuple(frozen_modules(module))
     owners = {id(buffer): part for part in module.modules() for buffer in part.buffers(recurse=False)}
 
     def is_fixed(name: str, tensor: Tensor) -> bool:
         if isinstance(tensor, nn.Parameter):
             return not tensor.requires_grad
-        if id(tensor) not in registered:  # computed by `state_dict`, such as the scales of a quantized weight
+        if id(tensor) not in owners:  # computed by `state_dict`, such as the scales of a quantized weight
             return name.startswith(frozen_parts)
         owner = owners[id(tensor)]
         if getattr(owner, "track_running_stats", False):
@@ -158,12 +159,15 @@ def _unused_prefixes(module: nn.Module) -> tuple[str, ...]:
     return tuple(f"{name}.original_module." for name, part in parts if {"original_module", "modules_to_save"} <= _child_names(part))
 
 
+def _prevent_repacking(module: nn.Module) -> None:
+    """Keep bitsandbytes from converting 4-bit weights for inference on some CPUs. That rounds their scales, also for later training."""
+    for part in module.modules():
+        if vars(part).get(_REPACKS):
+            setattr(part, _REPACKS, False)
+
+
 def _child_names(module: nn.Module) -> set[str]:
     return {name for name, _ in module.named_children()}
-
-
-def _registered(module: nn.Module) -> set[int]:
-    return {id(tensor) for tensor in chain(module.parameters(), module.buffers())}
 
 
 def _mark(tensor: Tensor) -> tuple[int, int, str]:

@@ -63,6 +63,16 @@ def test_a_frozen_tensor_that_changes_is_named(change):
         frozen.check()
 
 
+def test_scales_that_only_the_state_dict_shows_are_frozen_and_checked():
+    module, scales = network(), [1.0]
+    module[0].register_state_dict_post_hook(lambda _module, state, prefix, _: state.update({f"{prefix}scales": torch.tensor(scales)}))
+    frozen = FrozenTensors(module, TensorSharing(module, "trainable").frozen)
+    frozen.check()
+    scales[0] = 2.0
+    with pytest.raises(TaskSetupError, match=r"not sent: 0\.scales;"):
+        frozen.check()
+
+
 def test_a_check_reads_only_a_sample(monkeypatch):
     frozen, read, hash_tensors = FrozenTensors(network(), ["0.0.weight"]), [], sharing.hash_tensors
     monkeypatch.setattr(sharing, "hash_tensors", lambda tensors: read.extend(tensors.values()) or hash_tensors(tensors))
