@@ -449,7 +449,7 @@ def validate(
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,
     resolved: Annotated[bool, typer.Option(help="Print each job with all defaults and the source of each value.")] = False,
-    trial: Annotated[bool, typer.Option("--try", help="Also create the task of worker 0 and train one batch.")] = False,
+    trial: Annotated[bool, typer.Option("--try", help="Also create the task of worker 0 and train one batch or epoch.")] = False,
 ) -> None:
     """Check job files without running them.
 

@@ -28,6 +28,38 @@ def report(self, done, report=Training.report):
 
 Training.report = report
 """
+TWO_SITES = """
+import os, lightning, torch, fedcore
+from torch.utils.data import DataLoader
+
+site = int(os.environ["FEDCORE_WORKER_INDEX"])
+
+class Mean(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.mean = torch.nn.Parameter(torch.ones(1))
+
+    def training_step(self, batch, _index):
+        return (self.mean - batch).square().mean()
+
+    def validation_step(self, batch, _index, dataloader_idx):
+        self.log("val_site", float(site))
+
+    def test_step(self, batch, _index):
+        self.log("test_loss", (self.mean - batch).square().mean())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.5)  # one step leads to the site's own mean
+
+loader = DataLoader(torch.full((4,), 10.0 * site), batch_size=4)
+trainer = fedcore.federate(lightning.Trainer(max_epochs=1, logger=False))
+trainer.fit(Mean(), loader, [DataLoader(torch.zeros(size), batch_size=4) for size in [(9, 1), (1, 9)][site]])
+print("final loss:", trainer.test(dataloaders=loader)[0]["test_loss"])
+try:
+    trainer.test(dataloaders=loader, ckpt_path="best")
+except ValueError as error:
+    print("refused:", error)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -83,6 +115,21 @@ def test_one_worker_ends_with_the_loss_of_the_script_alone(tmp_path, name):
     assert float(rounds[0]["train_loss"]) > float(rounds[1]["train_loss"]) > 0
     if name != "transformers":  # whose own loss is not weighted by tokens; see test_lora.py
         assert float(rounds[1]["loss"]) == pytest.approx(expected, abs=1e-5)
+
+
+def test_hugging_faces_trainer_ends_with_the_same_loss_in_quarters_of_an_epoch(tmp_path):
+    text = script("transformers", "num_train_epochs=4", 'num_train_epochs=2, eval_strategy="epoch"')
+    alone = subprocess.run([sys.executable, "-c", text], cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert train(tmp_path / "job", text, rounds=8, epochs=0.25)[1] == pytest.approx(final_losses(alone.stdout), abs=1e-5)
+
+
+def test_lightning_pools_each_validation_set_by_its_own_size_and_tests_the_global_model(tmp_path):
+    done, logs = run(tmp_path, TWO_SITES, rounds=1, epochs=1, workers=2)
+    assert done.returncode == 0, done.stdout + logs[-3000:]
+    metrics = json.loads((tmp_path / "run/summary.json").read_text())["metrics"]
+    assert (metrics["site_dataloader_idx_0"], metrics["site_dataloader_idx_1"]) == pytest.approx((0.1, 0.9))
+    assert final_losses(logs) == [25, 25]
+    assert logs.count("refused: a checkpoint of fit() as ckpt_path cannot be used") == 2
 
 
 @pytest.mark.parametrize("name", SAMPLES)
