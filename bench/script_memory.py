@@ -80,7 +80,8 @@ def measure_script_memory(sgd_megabytes: float, adamw_megabytes: float, against:
 
 def _peak(optimizer: str, megabytes: float, *, in_job: bool) -> float:
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as name:
-        folder, pids, imports, peak = Path(name), [], 0, 0
+        folder, imports, peak = Path(name), 0, 0
+        pids: list[int] = []
         process = _start(folder, optimizer, megabytes, MEMORY_ROUNDS, ROOT, in_job=in_job)
         while process.poll() is None:
             if not pids and (folder / "started").exists():

@@ -86,7 +86,7 @@ class ScriptFiles:
         path = self.folder / name
         if path.exists():
             with path.open("rb") as file:
-                if hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem:  # type: ignore[arg-type]  # it has hashlib's interface
+                if hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem:
                     return map_arrays(file)
         raise TaskSetupError("the script's client state is missing or damaged; restore the state directory", str(path))
 

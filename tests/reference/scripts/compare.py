@@ -4,8 +4,6 @@ The reference keeps each copy of the script in memory from its first epoch to it
 job only what the coordinator has recorded: which updates counted, and for how many epochs.
 """
 
-
-
 import io
 import sys
 import tempfile
