@@ -209,7 +209,8 @@ class Loop:
                     self.trained += self.fraction
                 case ScriptCommand.COLLECT:
                     reply = self._snapshot()
-                    self._free_memory()  # for the worker, which now reads the weights
+                    model.drop_gradients()  # the next round restores those that it needs
+                    _release_memory()  # for the worker, which now reads the weights
                 case ScriptCommand.EVALUATE:
                     reply = self._evaluation()
                 case ScriptCommand.FINISH:
@@ -250,18 +251,12 @@ class Loop:
 
     def _load(self, state: bytes) -> None:
         self._state.load(state)  # first, because an object's state may include the model
-        self._free_memory()
+        _release_memory()
         weights = self._files.read_weights(self._model.memory())
         self._model.load(weights)
         self._logged.clear()
         if draws_privacy_noise():  # the restored generators would repeat their noise, or follow the script's public seed
             reseed("round", self._index, os.environ.get("RANK"), inputs=[weights, state])
-
-    def _free_memory(self) -> None:
-        """Drop the gradients, and let glibc return freed memory to the system. It would keep that of tensors up to 32 MB."""
-        self._model.drop_gradients()
-        if _MALLOC_TRIM is not None:
-            _MALLOC_TRIM(0)
 
     def _snapshot(self) -> ScriptSnapshot:
         weights, digest = self._model.weights(), xxh3_128()
@@ -287,3 +282,9 @@ class Loop:
             with suppress(TypeError, ValueError, RuntimeError):
                 metrics[name] = float(value)
         return Evaluated(int(result.samples), metrics, result.statistics)
+
+
+def _release_memory() -> None:
+    """Let glibc return freed memory to the system. It would keep that of tensors up to 32 MB."""
+    if _MALLOC_TRIM is not None:
+        _MALLOC_TRIM(0)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
 from fedcore.integrations.scripts.state import ScriptModel
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
@@ -29,6 +30,8 @@ class TorchModel(ScriptModel):
         self._frozen = FrozenTensors(module, self._sharing.frozen)
         self.fingerprint = self._frozen.fingerprint
         self.roles = _roles(module, self._sharing.sent, objects)
+        self._gradients = PendingGradients(module)
+        self._groups = [AddedGroups(module, one) for one in objects if isinstance(one, torch.optim.Optimizer)]
         if half := half_precision_parameters(module):
             warnings.warn(
                 f"{len(half)} trained parameters, such as {next(iter(half))}, are stored in half precision, which rounds small steps "
@@ -66,10 +69,12 @@ class TorchModel(ScriptModel):
         return torch.no_grad()
 
     def state_dict(self) -> object:
-        """Return the mode of each submodule, which parameters require gradients, and the personal tensors."""
+        """Return the mode of each submodule, which parameters are trained, their pending gradients, and the personal tensors."""
         return {
             "training": [part.training for part in self._module.modules()],
             "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
+            "groups": [groups.state_dict() for groups in self._groups],
+            "gradients": self._gradients.state_dict(),
             "personal": self._arrays(self._sharing.personal),
         }
 
@@ -79,6 +84,9 @@ class TorchModel(ScriptModel):
             part.training = training
         for parameter, requires_grad in zip(self._module.parameters(), state["requires_grad"], strict=True):
             parameter.requires_grad = requires_grad
+        for groups, saved in zip(self._groups, state["groups"], strict=True):
+            groups.load_state_dict(saved)
+        self._gradients.load_state_dict(state["gradients"])
         if state["personal"]:
             to_state(self._module, state["personal"], partial=True)
 

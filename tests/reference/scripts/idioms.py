@@ -39,10 +39,12 @@ IDIOMS = {
     "optimizer": [*_OPTIMIZERS],
     "scheduler": [*_SCHEDULERS],
     "interval": ["epoch", "step"],
-    "accumulation": [1, 3, 8],
+    "accumulation": [1, 2, 3, 8],
+    "last batches": ["step", "carry over"],
+    "zero_grad": ["after the step", "in place", "before the batch"],
     "layer": ["Identity()", "BatchNorm1d(3)", "Dropout(0.2)"],
     "tied": [False, True],
-    "freezing": ["never", "always", "at first", "later"],
+    "freezing": ["never", "always", "at first", "later", "new group"],
     "ema": ["none", "beside the model", "in the model"],
     "noise": [False, True],
     "evaluates": [False, True],
@@ -56,6 +58,9 @@ from torch.optim import SGD, AdamW
 from torch.optim.lr_scheduler import *
 from torch.utils.data import *
 """
+_NEW_GROUP = """\
+if epoch == 1:
+    optimizer.add_param_group({"params": net[0].requires_grad_(True).parameters(), "lr": 0.01})"""
 _DATA = """\
 random.seed(INDEX), np.random.seed(INDEX), torch.manual_seed(INDEX + 1)
 x = torch.randn(24, 3, dtype=DTYPE) + INDEX
@@ -100,6 +105,10 @@ def draw(seed):
     """Return a script and its job."""
     rng = random.Random(seed)
     idioms = {name: rng.choice(values) for name, values in IDIOMS.items()}
+    if idioms["accumulation"] == 8:  # more than an epoch has, so the script would never train
+        idioms["last batches"] = "step"
+    if idioms["freezing"] == "new group":  # PyTorch's schedulers with a plan cannot follow a new group
+        idioms["scheduler"] = rng.choice(["none", "by hand"])
     workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
     # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
     idioms["dtype"] = rng.choice(["float32", "float64"]) if workers == 1 else "float64"
@@ -125,7 +134,8 @@ def draw(seed):
 
 def write(idioms):
     """Return the script with these idioms."""
-    steps = f"math.ceil(len(loader) / {idioms['accumulation']})" if _by_step(idioms) else 1
+    rounded = "ceil" if idioms["last batches"] == "step" else "floor"
+    steps = f"math.{rounded}(len(loader) / {idioms['accumulation']})" if _by_step(idioms) else 1
     schedule = f"PER_EPOCH = {steps}\nLENGTH = EPOCHS * PER_EPOCH\nschedulers = [{_SCHEDULERS[idioms['scheduler']]}]\n"
     return Script(idioms, _IMPORTS + _setup(idioms), schedule, _epoch(idioms))
 
@@ -144,9 +154,9 @@ def _setup(idioms):
         "torch.manual_seed(0)",
         f"net = nn.Sequential(nn.Linear(3, 3), nn.{idioms['layer']}, nn.Tanh(), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 3)).to(DTYPE)",
         idioms["tied"] and "net[5].weight = net[3].weight",
-        idioms["freezing"] in {"always", "at first"} and "net[0].requires_grad_(False)",
+        idioms["freezing"] in {"always", "at first", "new group"} and "net[0].requires_grad_(False)",
         "model, others, trained = nn.ModuleDict({'net': net}), [], list(net.parameters())",
-        idioms["freezing"] == "always" and "trained = [parameter for parameter in trained if parameter.requires_grad]",
+        idioms["freezing"] in {"always", "new group"} and "trained = [parameter for parameter in trained if parameter.requires_grad]",
         idioms["ema"] != "none" and "ema = copy.deepcopy(net).requires_grad_(False).eval()",
         idioms["ema"] == "beside the model" and "others.append(ema)",
         idioms["ema"] == "in the model" and "model['ema'] = ema",
@@ -160,18 +170,20 @@ def _epoch(idioms):
     has_ema, every = idioms["ema"] != "none", idioms["accumulation"]
     return _lines(
         idioms["freezing"] in {"at first", "later"} and f"if epoch == 1:\n    net[0].requires_grad_({idioms['freezing'] == 'at first'})",
+        idioms["freezing"] == "new group" and _NEW_GROUP,
         idioms["scheduler"] == "by hand" and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
         "total = 0.0",
         "for step, (inputs, targets) in enumerate(loader, 1):",
         idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
+        idioms["zero_grad"] == "before the batch" and f"    if (step - 1) % {every} == 0:\n        optimizer.zero_grad()",
         "    outputs = net(inputs)",
         "    loss = (outputs - targets).square().mean()",
         has_ema and "    loss = loss + (outputs - ema(inputs)).square().mean()",
         f"    (loss / {every}).backward()",
         "    total += loss.item()",
-        f"    if step % {every} == 0 or step == len(loader):",
+        f"    if step % {every} == 0{' or step == len(loader)' * (idioms['last batches'] == 'step')}:",
         "        optimizer.step()",
-        "        optimizer.zero_grad()",
+        idioms["zero_grad"] != "before the batch" and f"        optimizer.zero_grad(set_to_none={idioms['zero_grad'] != 'in place'})",
         _by_step(idioms) and "        for scheduler in schedulers:\n            scheduler.step()",
         has_ema and "        for mean, parameter in zip(ema.parameters(), net.parameters()):",
         has_ema and "            mean.lerp_(parameter.detach(), 0.1)",

@@ -27,6 +27,9 @@ MUTATIONS = {
     "the coordinator records a fraction, and the script rounds it up": [_FRACTIONS],
     "a continued run restores the old length of a schedule": [(f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")],
     "requires_grad is not restored": [(f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")],
+    "accumulated gradients are cleared between rounds": [
+        (f"{_SCRIPTS}/optimizers.py", "parameter.grad = gradient", "parameter.grad = None")
+    ],
     "a batch sampler counts the whole dataset": [
         (f"{_SCRIPTS}/loaders.py", 'if _is(data, "IterableDataset") or', "if not loader.batch_size or")
     ],

@@ -9,7 +9,8 @@ from tests.support.mutations import REPOSITORY
 
 pytest.importorskip("torch")
 
-from tests.reference.scripts.compare import check, check_seed
+from fedcore.integrations.scripts.optimizers import PendingGradients
+from tests.reference.scripts.compare import ScriptCopy, check, check_seed
 from tests.reference.scripts.threads import run_script
 
 pytestmark = pytest.mark.torch
@@ -71,6 +72,16 @@ def test_a_straggler_trains_fewer_whole_epochs():
     assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [[3, 3, 3], [3, 3, 3], [None, 1, 1]]
 
 
+@pytest.mark.parametrize("last_batches", ["step", "carry over"])
+def test_only_gradients_that_no_step_has_used_are_kept(last_batches):
+    script = write(_PLAIN | {"accumulation": 2, "zero_grad": "before the batch", "last batches": last_batches})
+    copy = ScriptCopy(script, 0, 1)  # with three batches
+    gradients = PendingGradients(copy.model)
+    copy.train(copy.model.state_dict(), 1)
+    assert all(parameter.grad is not None for parameter in copy.model.parameters())
+    assert {gradient is not None for gradient in gradients.state_dict()} == {last_batches == "carry over"}
+
+
 def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path):
     assert run_script(_LINEAR_DECAY, job({}, first_rounds=2), tmp_path).record.model["sum"] == pytest.approx([1 + 0.5 + 0.5 + 0.25])
 
@@ -80,6 +91,7 @@ def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path):
     [
         pytest.param("", 0.25, "define a shorter epoch through a sampler", id="a fraction of an epoch"),
         pytest.param("    if epoch == 2:\n        break\n", 1, "remove the break", id="break"),
+        pytest.param("    optimizer.add_param_group({'params': torch.zeros(1)})\n", 1, "add that group before", id="foreign parameter"),
     ],
 )
 def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epochs, advice):
