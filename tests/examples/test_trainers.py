@@ -7,7 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import fedcore
 
@@ -57,6 +59,22 @@ trainer.fit(Mean(), loader, [DataLoader(torch.zeros(size), batch_size=4) for siz
 print("final loss:", trainer.test(dataloaders=loader)[0]["test_loss"])
 try:
     trainer.test(dataloaders=loader, ckpt_path="best")
+except ValueError as error:
+    print("refused:", error)
+"""
+PREPROCESSING = """
+import os, keras, numpy as np, fedcore
+
+site = int(os.environ["FEDCORE_WORKER_INDEX"])
+x = np.arange(8, dtype="float32")[:, None] + 10 * site
+(scaler := keras.layers.Normalization()).adapt(x)
+model = keras.Sequential([keras.Input((1,)), scaler, keras.layers.Dense(1, kernel_initializer="ones")])
+model.compile(keras.optimizers.SGD(0.001), "mse")
+model.evaluate(x, x, verbose=0)  # compiles it with the site's own scaler
+fedcore.federate(model)
+model.fit(x, x, validation_data=(x, x), verbose=0, callbacks=[keras.callbacks.ModelCheckpoint("best.weights.h5", save_weights_only=True)])
+try:
+    model.load_weights("best.weights.h5")
 except ValueError as error:
     print("refused:", error)
 """
@@ -161,6 +179,24 @@ def test_what_cannot_take_effect_is_refused(tmp_path, name, old, new, message):
     done, logs = run(tmp_path, script(name, old, new), rounds=2, epochs=2)
     assert done.returncode != 0
     assert message in logs
+
+
+def test_keras_computes_with_the_scaler_of_the_global_model_and_loads_no_local_checkpoint(tmp_path):
+    done, logs = run(tmp_path, PREPROCESSING, rounds=2, epochs=1, workers=2)
+    assert done.returncode == 0, logs[-3000:]
+    weights = {name.rpartition("/")[2]: array.item() for name, array in load_file(tmp_path / "run/model.safetensors").items()}
+    x = np.concatenate([np.arange(8), np.arange(8) + 10])
+    predicted = (x - weights["mean"]) / np.sqrt(weights["variance"]) * weights["kernel"] + weights["bias"]
+    reported = json.loads((tmp_path / "run/summary.json").read_text())["metrics"]["loss"]
+    assert reported == pytest.approx(np.square(predicted - x).mean(), rel=1e-5)
+    assert logs.count("refused: load_weights with the file of a ModelCheckpoint") == 2
+
+
+def test_keras_workers_with_different_fixed_scalers_are_refused(tmp_path):
+    text = PREPROCESSING.replace("Normalization()).adapt(x)", "Normalization(mean=x.mean(), variance=1.0))")
+    done, logs = run(tmp_path, text, rounds=1, epochs=1, workers=2)
+    assert done.returncode != 0
+    assert "differs from that of others" in done.stdout + done.stderr + logs
 
 
 def test_other_objects_are_refused_also_without_a_job():

@@ -21,7 +21,7 @@ from xxhash import xxh3_128
 from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
-from fedcore.integrations.scripts.schedules import has_length, with_schedules
+from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.progress import on_progress
@@ -102,7 +102,7 @@ def epochs(
     ------
     TaskSetupError
         In a job: an argument is of another kind, the script has a second such loop, the job has more epochs than ``count`` although
-        there is a learning rate scheduler, or the first epoch leaves a dict of arrays unchanged.
+        the learning rate follows a schedule, or the loop trains or evaluates other objects than it has passed.
 
     Examples
     --------
@@ -123,17 +123,26 @@ def epochs(
     if others:
         raise TaskRefusedError("pass only the DataLoader of the training data to fedcore.epochs")
     scheduled = any(map(has_length, objects))
-    if scheduled and job.epochs is not None and job.epochs > count + ROUNDING:
-        raise TaskRefusedError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
+    if scheduled:
+        _check_schedule(job, count)
     if samples is None and loader is not None:
         samples = loader_samples(loader, all_ranks=job.processes > 1)
     for epoch in Loop(model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share):
         if scheduled and epoch >= count:  # the job was extended while it ran; a restart gives the script the new {epochs}
             raise TaskSetupError(f"the job goes on after the {count} epochs of the learning rate schedule; {_SCHEDULE_ADVICE}")
         before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not epoch else {}
+        rates = rates_set_by_hand(objects)
         yield epoch
+        if rates_set_by_hand(objects)[: len(rates)] != rates:  # a group that was added is no schedule
+            scheduled = True
+            _check_schedule(job, count)
         if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
             raise TaskRefusedError("the first epoch has not changed the model; update the dict in place instead of creating a new one")
+
+
+def _check_schedule(job: ScriptJob, count: int) -> None:
+    if job.epochs is not None and job.epochs > count + ROUNDING:
+        raise TaskRefusedError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
 
 
 def log(*, samples: int | None = None, **metrics: Any) -> None:
@@ -142,14 +151,15 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
     Parameters
     ----------
     samples : int, optional
-        Number of this worker's training samples, regardless of epochs. It is the update's weight in the mean.
+        Number of this worker's training samples, regardless of epochs. It is the update's weight in the mean. Log it at most once in an
+        epoch.
     **metrics : float or tensor with one element
         For example ``loss``. Values that are logged several times in a round are averaged.
 
     Raises
     ------
     TaskSetupError
-        In a job: the loop is not running.
+        In a job: the loop is not running, or ``samples`` is logged twice in an epoch.
     """
     if _process.job is not None:
         if _process.loop is None or not _process.loop.running:
@@ -182,7 +192,7 @@ class Loop:
         self._state = ClientState([self, self._model, *objects], self._files)
         self._samples, self._evaluate, self._whole_epochs = samples, evaluate, whole_epochs
         self._logged: defaultdict[str, list[float]] = defaultdict(list)
-        self._wanted = True
+        self._wanted, self._has_logged_samples = True, False
         self.trained = 0.0
         """The epochs before the current one, including fractions."""
         self.fraction = 1.0
@@ -204,7 +214,7 @@ class Loop:
                 case ScriptCommand.LOAD:
                     self._load(argument)
                 case ScriptCommand.EPOCH:
-                    self.fraction, self._wanted = argument, True
+                    self.fraction, self._wanted, self._has_logged_samples = argument, True, False
                     yield math.floor(self.trained + ROUNDING)
                     self.trained += self.fraction
                 case ScriptCommand.COLLECT:
@@ -215,6 +225,7 @@ class Loop:
                     reply = self._evaluation()
                 case ScriptCommand.FINISH:
                     self.running = False
+                    model.release()
                     return
 
     def report(self, done: float) -> bool:
@@ -235,7 +246,9 @@ class Loop:
         """Record the number of training samples, and metrics that are not None. This counts as progress."""
         self._report_alive()
         if samples is not None:
-            self._samples = int(samples)
+            if self._has_logged_samples:
+                raise TaskRefusedError("samples is the size of the whole training data, not of a batch; log it at most once in an epoch")
+            self._samples, self._has_logged_samples = int(samples), True
         for name, value in metrics.items():
             if value is not None:
                 self._logged[name].append(float(value.item() if hasattr(value, "item") else value))
@@ -266,7 +279,7 @@ class Loop:
             if self._compares and name not in self._model.roles:
                 digest.update(array.tobytes())
         metrics = {name: fmean(values) if all(map(math.isfinite, values)) else math.nan for name, values in self._logged.items()}
-        return ScriptSnapshot(self._state.save(), digest.hexdigest(), self._samples, metrics)
+        return ScriptSnapshot(self._state.save(), digest.hexdigest(), self._samples, metrics, self._model.has_trained_other)
 
     def _evaluation(self) -> Evaluated:
         assert self._evaluate is not None

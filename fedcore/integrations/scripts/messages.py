@@ -65,6 +65,8 @@ class ScriptSnapshot:
     """Hash of the trained weights, if there are other processes to compare it with."""
     samples: int | None
     metrics: dict[str, float]
+    has_trained_other: bool
+    """Whether an optimizer has stepped parameters that the script has not passed to its loop."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,14 @@ class _StatePickler(pickle.Pickler):
         self._seen: dict[int, tuple[_Stored, object]] = {}
         """By the ID of a value, which stays valid because the value is kept too."""
 
+    def reducer_override(self, value: Any) -> Any:
+        """Leave sparse tensors to ``torch.save``. PyTorch would keep each one that ``pickle`` loads until the next ``torch.load``."""
+        torch = sys.modules.get("torch")
+        if torch is None or not isinstance(value, torch.Tensor) or value.layout is torch.strided:
+            return NotImplemented
+        torch.save(value, stream := io.BytesIO())
+        return _load_tensor, (stream.getvalue(),)
+
     def persistent_id(self, value: Any) -> _Stored | None:
         if id(value) not in self._seen:
             if (data := _large_bytes(value)) is None:
@@ -76,6 +84,10 @@ class _StateUnpickler(pickle.Unpickler):
             value = (data if stored.device is None else sys.modules["torch"].from_numpy(data)).view(stored.dtype).reshape(stored.shape)
             self._loaded[stored.name] = value if stored.device is None else value.to(stored.device)
         return self._loaded[stored.name]
+
+
+def _load_tensor(saved: bytes) -> Any:
+    return sys.modules["torch"].load(io.BytesIO(saved), weights_only=False)  # the script's own state
 
 
 def _large_bytes(value: Any) -> NDArray[np.uint8] | None:

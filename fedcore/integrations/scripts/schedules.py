@@ -22,12 +22,24 @@ def has_length(value: object) -> bool:
     return _is_scheduler(value) and not hasattr(_unwrap(value), "patience")
 
 
+def scheduled_optimizers(objects: Sequence[Any]) -> list[Any]:
+    """Return the optimizer of each scheduler among the objects, or among the result of `with_schedules`."""
+    schedulers = [one.scheduler if isinstance(one, _Schedule) else one for one in objects]
+    return [_unwrap(one).optimizer for one in schedulers if _is_scheduler(one)]
+
+
+def rates_set_by_hand(objects: Sequence[Any]) -> list[float]:
+    """Return the learning rates of the optimizers among the objects, unless there is also a scheduler."""
+    groups = [] if scheduled_optimizers(objects) else [group for one in objects for group in getattr(one, "param_groups", ())]
+    return [float(group["lr"]) for group in groups if group.get("lr") is not None]
+
+
 def with_schedules(objects: Sequence[Any], epochs: float | None) -> list[Any]:
     """Return the objects whose state is kept, with the schedulers wrapped for a script of ``epochs`` epochs.
 
     The schedulers come last, because they correct the rates that their optimizers restore.
     """
-    optimizers = [_unwrap(one).optimizer for one in objects if _is_scheduler(one)]
+    optimizers = scheduled_optimizers(objects)
     schedulers = [_unwrap(one) for one in objects if has_length(one)]
     schedules = [_Schedule(one, epochs, is_alone=optimizers.count(one.optimizer) == 1) for one in schedulers]
     return [*(one for one in objects if not has_length(one)), *schedules]
@@ -37,24 +49,24 @@ class _Schedule:
     """Saves a scheduler together with the plan that it follows. It must be created before the first epoch."""
 
     def __init__(self, scheduler: Any, epochs: float | None, *, is_alone: bool) -> None:
-        self._scheduler, self._is_alone = scheduler, is_alone
+        self.scheduler, self._is_alone = scheduler, is_alone
         self._start = deepcopy(scheduler.state_dict())
         self._start_rates = [deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
         # The state of a LambdaLR does not show its length. Other objects in a state may have their address in their repr.
         self._plan = repr((None if epochs is None else float(epochs), _numbers(self._start)))
 
     def state_dict(self) -> tuple[str, Any]:
-        return self._plan, self._scheduler.state_dict()
+        return self._plan, self.scheduler.state_dict()
 
     def load_state_dict(self, state: tuple[str, Any]) -> None:
         plan, saved = state
         if plan == self._plan:
-            self._scheduler.load_state_dict(saved)
+            self.scheduler.load_state_dict(saved)
         else:
             self._replay(saved)
 
     def _replay(self, saved: Any) -> None:
-        scheduler = self._scheduler
+        scheduler = self.scheduler
         if not self._is_alone or not isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler):
             raise TaskRefusedError(
                 f"the learning rate schedule has another length than in earlier rounds, and its {type(scheduler).__name__} cannot be "

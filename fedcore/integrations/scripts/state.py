@@ -33,7 +33,12 @@ class ScriptModel:
     def __init__(self, model: Any) -> None:
         self._model = model
         self.roles: dict[str, str] = dict(model.roles()) if hasattr(model, "roles") else {}
-        self.fingerprint = ""
+        self.fingerprint: str = model.fingerprint() if hasattr(model, "fingerprint") else ""
+
+    @property
+    def has_trained_other(self) -> bool:
+        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed to its loop."""
+        return False
 
     def weights(self) -> Weights:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""
@@ -60,6 +65,9 @@ class ScriptModel:
 
     def drop_gradients(self) -> None:
         """Free the gradients, if the model has any."""
+
+    def release(self) -> None:
+        """Leave the model to the code after the loop."""
 
     def evaluating(self) -> AbstractContextManager[object]:
         """Return the context in which the model is evaluated."""

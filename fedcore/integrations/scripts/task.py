@@ -120,6 +120,11 @@ class ScriptTask:
         first = snapshots[0]
         if any(one.digest != first.digest for one in snapshots):
             raise TaskSetupError("the script's processes have trained different models; wrap the model in DistributedDataParallel")
+        if first.has_trained_other and all(np.array_equal(array, weights.get(name, ())) for name, array in trained.items()):
+            raise TaskRefusedError(
+                "the loop trains another model than the one that it has passed to fedcore.epochs; "
+                "instead of assigning a new one to the variable, change the model in place, for example with load_state_dict"
+            )
         if first.samples is None:
             raise TaskSetupError("the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call fedcore.log(samples=N)")
         self._keep(snapshots)

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import warnings
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
+from fedcore.integrations.scripts.checks import LoopChecks
 from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
 from fedcore.integrations.scripts.state import ScriptModel
+from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
-from fedcore.tasks.torch.state import named_tensors, tensor_roles, to_array, to_state
+from fedcore.tasks.torch.state import list_names, named_tensors, tensor_roles, to_array, to_state
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterator, Sequence
 
     from fedcore.tasks.task import Weights
 
@@ -26,6 +28,9 @@ class TorchModel(ScriptModel):
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         module = self._module = _unwrap(module)
+        if any(map(nn.parameter.is_lazy, module.parameters())):
+            raise TaskRefusedError("the model has lazy layers without weights; run it on one batch before the loop")
+        self._checks, self._names = LoopChecks(module, objects), set(named_tensors(module))
         self._sharing = TensorSharing(module, default_share(module) if share is None else share, frozen_parts_train=True)
         self._frozen = FrozenTensors(module, self._sharing.frozen)
         self.fingerprint = self._frozen.fingerprint
@@ -39,20 +44,28 @@ class TorchModel(ScriptModel):
                 stacklevel=1,
             )
 
+    @property
+    def has_trained_other(self) -> bool:
+        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed to its loop."""
+        return self._checks.has_trained_other
+
     def weights(self) -> Weights:
         """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32. They may share the module's memory.
 
         Raises
         ------
         TaskRefusedError
-            A frozen tensor has changed, so these tensors no longer describe the model.
+            A frozen tensor has changed, or tensors were added or removed, so these tensors no longer describe the model.
         """
+        if changed := self._names ^ named_tensors(self._module).keys():
+            raise TaskRefusedError(f"the loop has added or removed tensors of the model: {list_names(changed)}; do that before the loop")
         self._frozen.check()
         return self._arrays(self._sharing.sent)
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
         self._sharing.load(weights, {})
+        self._checks.has_trained_other = False
 
     def memory(self) -> Weights:
         """Return those of `weights` that share the module's memory, with their shapes and dtypes."""
@@ -63,10 +76,16 @@ class TorchModel(ScriptModel):
         """Free the gradients."""
         self._module.zero_grad(set_to_none=True)
 
-    def evaluating(self) -> AbstractContextManager[object]:
-        """Switch to evaluation mode, until the state is loaded again, and return a context without gradients."""
+    def release(self) -> None:
+        """Leave the model to the code after the loop."""
+        self._checks.stop()
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Switch to evaluation mode, until the state is loaded again, and compute no gradients."""
         self._module.eval()
-        return torch.no_grad()
+        with torch.no_grad(), self._checks.evaluating():
+            yield
 
     def state_dict(self) -> object:
         """Return the mode of each submodule, which parameters are trained, their pending gradients, and the personal tensors."""

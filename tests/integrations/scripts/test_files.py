@@ -1,6 +1,7 @@
 """Weights and large client state pass between a worker and its script in files."""
 
 import pickle
+import weakref
 
 import ml_dtypes
 import numpy as np
@@ -66,6 +67,7 @@ def test_large_tensors_stay_out_of_the_pickle_and_come_back_as_they_were(tmp_pat
         loaded[1] += 1  # must not reach the file
     others = [moments.T, moments.to_sparse()]
     assert all(torch.equal(a.to_dense(), b.to_dense()) for a, b in zip(load_state(dump_state(others, files), files), others, strict=True))
+    assert (sparse := weakref.ref(load_state(dump_state(others[1], files), files)))() is None, f"{sparse} is kept"
 
 
 def test_small_state_needs_no_file(tmp_path):

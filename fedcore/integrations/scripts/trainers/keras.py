@@ -1,6 +1,6 @@
 """Run one ``fit()`` of a Keras 3 model for the epochs of a job."""
 
-# The order of the data depends on a counter in Keras's data adapter, which has no public interface.
+# Keras has no public interface for the counter that orders the data, or for listing nested layers.
 # ruff: noqa: SLF001
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import keras
 import numpy as np
 from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
+from xxhash import xxh3_128_hexdigest
 
 from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.trainers.training import EARLY_STOPPING, NO_LENGTH, RESUMING, Training, job_epochs, own_folder, refuse
@@ -77,6 +78,7 @@ class _Weights:
     """The weights of a Keras model as named arrays."""
 
     def __init__(self, model: Any) -> None:
+        self._model = model
         self._variables: dict[str, Any] = {}
         seen = Counter[str]()
         for variable in model.weights:  # nested models may repeat a path
@@ -89,12 +91,33 @@ class _Weights:
 
     def load_state_dict(self, weights: Weights) -> None:
         """Assign arrays with the names, shapes and dtypes of `state_dict`."""
+        scalers = [layer for layer in self._layers() if isinstance(layer, keras.layers.Normalization)]
+        before = _values(scalers)
         for name, variable in self._variables.items():
             variable.assign(np.array(weights[name]))
+        if _values(scalers) != before:  # the layers compute with copies of their variables, which compiled functions hold as constants
+            for layer in scalers:
+                layer.finalize_state()
+            for make in (self._model.make_train_function, self._model.make_test_function, self._model.make_predict_function):
+                make(force=True)
+
+    def fingerprint(self) -> str:
+        """Return a hash of what preprocessing layers keep outside their weights, or an empty string if there is nothing."""
+        tables = [layer.get_vocabulary() for layer in self._layers() if hasattr(layer, "get_vocabulary")]
+        tables += [getattr(layer, name, None) for layer in self._layers() for name in ("bin_boundaries", "input_mean", "input_variance")]
+        known = [np.asarray(table).tolist() for table in tables if table is not None]
+        return xxh3_128_hexdigest(repr(known).encode()) if known else ""
+
+    def _layers(self) -> list[Any]:
+        return list(self._model._flatten_layers())
 
     def roles(self) -> dict[str, str]:
         """Return the roles of the weights that the optimizer does not train."""
         return {name: "statistic" for name, variable in self._variables.items() if not variable.trainable}
+
+
+def _values(layers: list[Any]) -> list[Any]:
+    return [keras.ops.convert_to_numpy(variable).tolist() for layer in layers for variable in layer.weights]
 
 
 class _NoEpochsError(Exception):
@@ -106,6 +129,8 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
 
     def __init__(self, model: Any, adapter: Any, x: Any, given: dict[str, Any]) -> None:
         for callback in given["callbacks"] or ():
+            if isinstance(callback, keras.callbacks.ModelCheckpoint):
+                _refuse_loading(model, Path(callback.filepath))
             _write_to_own_folder(callback)
         super().__init__(
             given["callbacks"],
@@ -185,6 +210,18 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         x, y, weights = keras.utils.unpack_x_y_sample_weight(self._given["validation_data"])
         size = self._given["validation_batch_size"] or self._given["batch_size"]
         return Evaluated(_samples(x), self.model.evaluate(x, y, sample_weight=weights, batch_size=size, verbose=0, return_dict=True))
+
+
+def _refuse_loading(model: Any, checkpoint: Path) -> None:
+    """Keep the script from loading a local model after ``fit``, or an old file if this worker's checkpoints go to a subfolder."""
+    load_weights = model.load_weights
+
+    def checked(filepath: Any, *args: Any, **kwargs: Any) -> Any:
+        advice = "it holds a local model; after fit, the model has the final global weights, and the job keeps the best ones"
+        refuse(Path(filepath).absolute() == checkpoint.absolute(), "load_weights with the file of a ModelCheckpoint", advice)
+        return load_weights(filepath, *args, **kwargs)
+
+    model.load_weights = checked
 
 
 def _write_to_own_folder(callback: Any) -> None:
