@@ -92,6 +92,19 @@ def _without_opacus():
     sys.modules.pop("opacus", None)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _without_hooks_of_scripts():
+    """Remove the global hooks of scripts that have run in this process. They would keep later simulations from training in batches."""
+    yield
+    for module, installer in (("checks", "_watchers"), ("optimizers", "_watch_steps")):
+        name = f"fedcore.integrations.scripts.{module}"
+        if name in sys.modules:
+            getattr(sys.modules[name], installer).cache_clear()
+            hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks
+            for key in [key for key, hook in hooks.items() if hook.__module__ == name]:
+                del hooks[key]
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
