@@ -45,6 +45,7 @@ nav:
       - Sweeps and partitions: sweeps.md
       - Several organizations: sites.md
       - Relays: relays.md
+      - What can the organizer learn?: disclosure.md
       - Privacy and secure aggregation: privacy.md
       - Differential privacy: differential-privacy.md
       - Client-level privacy: client-level-privacy.md

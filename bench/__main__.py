@@ -47,7 +47,8 @@ def parser() -> argparse.ArgumentParser:
     memory.add_argument("--mb", type=float, help="size of the model in MB (100; with --minutes 1)")
     memory.add_argument("--minutes", type=float, help="duration of the run")
 
-    soak = benches.add_parser("soak", help="a study of three sites under random faults, compared with a plain loop; needs root on Linux")
+    soak = benches.add_parser("soak", help="a study under random faults, compared with a plain loop; needs root on Linux")
+    soak.add_argument("--sites", type=int, choices=(3, 4), default=4, help="a round needs three sites, so a fourth may straggle (4)")
     soak.add_argument("--rounds", type=int, default=1000, help="number of rounds (1000)")
     soak.add_argument("--faults", type=int, default=48, help="number of faults (48)")
     soak.add_argument("--seed", type=int, default=0)
@@ -83,6 +84,7 @@ def parser() -> argparse.ArgumentParser:
     _size(latency, workers=4, mb=0.01)
     latency.add_argument("--round-trip-ms", type=float, default=50.0, help="round-trip time of the links (50)")
     latency.add_argument("--plain", action="store_true", help="without secure aggregation")
+    latency.add_argument("--policy", action="store_true", help="give each worker a policy and an audit log, as at a site")
     latency.add_argument("--rounds", type=int, default=8, help="number of rounds in each run (8)")
     latency.add_argument("--pairs", type=int, default=5, help="number of pairs of runs (5)")
 
@@ -119,10 +121,19 @@ def parser() -> argparse.ArgumentParser:
     heart.add_argument("folder", type=Path, help="folder with the four files of the UCI heart disease data")
     heart.add_argument("--seeds", type=int, default=3, help="number of runs, each with other folds (3)")
 
+    auc = benches.add_parser("auc", help="what the pooled AUC of three hospitals reveals, and its error, beside fine bins")
+    auc.add_argument("folder", type=Path, help="folder with the four files of the UCI heart disease data")
+    auc.add_argument("--splits", type=int, default=50, help="number of random splits for each size of the validation set (50)")
+
     regression = benches.add_parser("regression", help="regressions on real tables, beside statsmodels and lifelines on the pooled rows")
     regression.add_argument("heart", type=Path, help="folder with the four files of the UCI heart disease data")
     regression.add_argument("tables", type=Path, help="folder with indo_rct.csv and cancer.csv from Rdatasets")
     regression.add_argument("--only", nargs="+", help="names of the fits, such as heart-linear (all)")
+
+    leverage = benches.add_parser("leverage", help="ordinary regressions that the default rules of a dataset decline")
+    leverage.add_argument("--fits", type=int, default=200, help="number of generated fits (200)")
+    leverage.add_argument("--seed", type=int, default=0, help="seed of the first fit (0)")
+    leverage.add_argument("--heart", type=Path, help="folder with the four files of the UCI heart disease data")
 
     boosting = benches.add_parser("boosting", help="trees of three sites, with and without secure aggregation, beside XGBoost's")
     boosting.add_argument("--objective", choices=["binary", "regression", "multiclass"], default="binary")
@@ -187,7 +198,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "memory":
             return measure_memory(given.workers or [4, 16, 64], given.mb or 100.0)
         case "soak":
-            return measure_study(given.rounds, given.faults, given.seed, given.keep)
+            return measure_study(given.sites, given.rounds, given.faults, given.seed, given.keep)
         case "scale":
             return measure_scale(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
         case "start":
@@ -195,7 +206,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "against":
             return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
         case "latency":
-            link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain}
+            link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain, "policy": given.policy}
             return measure_latency(given.checkout, given.workers, given.mb, **link, rounds=given.rounds, pairs=given.pairs)
         case "coverage":
             return measure_coverage(given.checkout, given.command)
@@ -217,12 +228,20 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.client_privacy import measure_client_privacy  # needs Opacus
 
             return measure_client_privacy(given.epsilons, given.seeds)
+        case "auc":
+            from bench.auc import measure_auc  # imports the worker
+
+            return measure_auc(given.folder, given.splits)
         case "heart":
             return measure_heart(given.folder, given.seeds)
         case "regression":
             from bench.regression import measure_regression  # imports statsmodels and lifelines, which takes seconds
 
             return measure_regression(given.heart, given.tables, given.only)
+        case "leverage":
+            from bench.leverage import measure_leverage  # needs polars
+
+            return measure_leverage(given.fits, given.heart, given.seed)
         case "boosting":
             from bench.boosting import measure_boosting  # needs XGBoost
 

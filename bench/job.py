@@ -7,6 +7,7 @@ import fcntl
 import os
 import re
 import select
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -189,14 +190,20 @@ def start_coordinator(job: str, certificate: RunCredentials | None = None, folde
 
 @contextlib.contextmanager
 def start_workers(
-    coordinator: CoordinatorProcess, count: int, url: str = "", entrypoint: str = ECHO
+    coordinator: CoordinatorProcess, count: int, url: str = "", entrypoint: str = ECHO, policy: str = ""
 ) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Run real workers inside a ``with`` block."""
+    """Run real workers inside a ``with`` block. With the text of a ``policy``, each has that, a state directory and an audit log."""
     processes = coordinator.workers
     try:
         for index in range(count):
             options = ["--coordinator", url or coordinator.url, "--index", index, "--entrypoint", entrypoint]
             options += ["--token-file", coordinator.credentials.make_token(index, 1)]
+            if policy:
+                (site := coordinator.run_dir / f"site-{index}").mkdir()
+                (site / "site.yaml").write_text(policy, "utf-8")
+                options += ["--policy", site / "site.yaml", "--job", "bench", "--state-dir", site, "--job-dir", site / "code"]
+                (site / "code/bench").mkdir(parents=True)  # a policy hashes the whole project
+                shutil.copy(ROOT / "bench/echo.py", site / "code/bench")
             if coordinator.certificate is not None:
                 options += ["--ca-file", coordinator.certificate.authority]
             with (coordinator.run_dir / f"worker-{index}.log").open("wb") as log:

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from bench.control import PIECE
 from bench.figures import machine, spread, tell
-from bench.job import ROOT, echo_job, start_coordinator, start_workers
+from bench.job import ECHO, ROOT, echo_job, start_coordinator, start_workers
 from bench.round import WARM_UP
 from bench.wire import Relay
 
@@ -27,6 +27,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _SECURE = "  security: {secureAggregation: {mode: required}}\n"
+_POLICY = f"""\
+jobs: [{{name: bench, entrypoint: "{ECHO}", parameters: {{megabytes: any}}, limits: {{epochs: 1, rounds: 100000}}}}]
+audit: audit.jsonl
+"""
 
 
 class DelayingLink(Relay):
@@ -55,7 +59,7 @@ def _deliver(in_flight: queue.SimpleQueue[tuple[float, bytes]], target: socket.s
 
 
 def measure_latency(
-    other: Path, workers: int, megabytes: float, *, round_trip_ms: float, secure: bool, rounds: int, pairs: int
+    other: Path, workers: int, megabytes: float, *, round_trip_ms: float, secure: bool, policy: bool, rounds: int, pairs: int
 ) -> dict[str, Any]:
     """Alternate between the checkouts, and return the duration of a round in this one relative to the other."""
     if not (other / "fedcore").is_dir():
@@ -65,7 +69,7 @@ def measure_latency(
     theirs: list[float] = []
     for pair in range(pairs):
         for tree, results in ((ROOT, ours), (other, theirs))[:: 1 if pair % 2 else -1]:
-            results.append(_round_seconds(tree.resolve(), job, workers, rounds, round_trip_ms / 1000))
+            results.append(_round_seconds(tree.resolve(), job, workers, rounds, round_trip_ms / 1000, _POLICY if policy else ""))
         tell(f"latency {pair + 1}/{pairs}: {ours[-1]:.3f} s for a round, the other {theirs[-1]:.3f} s")
     return {
         "bench": "latency",
@@ -73,6 +77,7 @@ def measure_latency(
         "mb": megabytes,
         "round_trip_ms": round_trip_ms,
         "secure": secure,
+        "policy": policy,
         "rounds": rounds,
         "pairs": pairs,
         **spread("ratio", [our / their for our, their in zip(ours, theirs, strict=True)], 3),
@@ -82,12 +87,12 @@ def measure_latency(
     }
 
 
-def _round_seconds(tree: Path, job: str, workers: int, rounds: int, round_trip_s: float) -> float:
+def _round_seconds(tree: Path, job: str, workers: int, rounds: int, round_trip_s: float, policy: str) -> float:
     with (
         patch.dict(os.environ, PYTHONPATH=str(tree)),
         start_coordinator(job) as coordinator,
         closing(DelayingLink(urlsplit(coordinator.url).port or 0, round_trip_s / 2)) as link,
-        start_workers(coordinator, workers, f"http://127.0.0.1:{link.port}"),
+        start_workers(coordinator, workers, f"http://127.0.0.1:{link.port}", policy=policy),
     ):
         coordinator.finish()
         return coordinator.seconds(WARM_UP + 1, WARM_UP + rounds) / rounds

@@ -27,7 +27,7 @@ from fedcore.spec import API_VERSION, KIND
 
 _COLUMNS = ["age", "sex", "cp", "trestbps", "chol", "fbs", "restecg", "thalach", "exang", "oldpeak", "slope", "ca", "thal", "num"]
 _HEART = "age + sex + C(cp) + trestbps + fbs + C(restecg) + exang + oldpeak"
-_FITS = {
+FITS = {
     "heart-linear": ("linear", "thalach", f"{_HEART} + num"),
     "heart-logistic": ("logistic", "num > 0", f"{_HEART} + thalach"),
     "indo_rct-logistic": ("logistic", "outcome == '1_yes'", "rx + age + risk + gender"),
@@ -41,11 +41,11 @@ _TOLERANCE = {"tol": 1e-12, "disp": False}
 def measure_regression(heart: Path, tables: Path, only: list[str] | None) -> dict[str, Any]:
     """Return for each fit the largest differences, whether secure aggregation changes any byte, and the sites that decline by default."""
     fits = {}
-    for name in only or _FITS:
-        model, outcome, terms = _FITS[name]
+    for name in only or FITS:
+        model, outcome, terms = FITS[name]
         with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as temporary:
             folder, dataset = Path(temporary), name.partition("-")[0]
-            sites = _copy_heart(heart, folder) if dataset == "heart" else _split(tables / f"{dataset}.csv", folder)
+            sites = copy_heart(heart, folder) if dataset == "heart" else _split(tables / f"{dataset}.csv", folder)
             parameters = {"model": model, "formula": f"{outcome} ~ {terms}", "table": "site-{index}.csv"}
             summary = _run(folder / "masked", len(sites), parameters | _LOWERED, masked=True)
             for one in (summary, _run(folder / "plain", len(sites), parameters | _LOWERED)):
@@ -69,7 +69,7 @@ def measure_regression(heart: Path, tables: Path, only: list[str] | None) -> dic
     return {"bench": "regression", "fits": fits}
 
 
-def _copy_heart(source: Path, folder: Path) -> dict[str, pd.DataFrame]:
+def copy_heart(source: Path, folder: Path) -> dict[str, pd.DataFrame]:
     """Copy the files unchanged, and declare their formats."""
     sites = {}
     for index, name in enumerate(HOSPITALS):

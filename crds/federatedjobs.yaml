@@ -130,6 +130,22 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 512
+                  initialWeightsSha256:
+                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore site invite`` fills it in.
+                    type: string
+                    pattern: ^[0-9a-f]{64}$
+                    maxLength: 64
+                  dataset:
+                    description: Name of the dataset in each site's policy. It can be left out if a site has only one, or its rule for the job names one.
+                    type: string
+                    pattern: ^[a-z][a-z0-9_-]*$
+                    maxLength: 63
+                  disclosure:
+                    description: 'What the task''s outputs can show, as its author declares it to the sites: only aggregates, or single records. If unset, noisy with
+
+                      ``privacy``, detailed if a strategy calls methods other than ``train``, and otherwise aggregate. Built-in analyses know their level.'
+                    type: string
+                    enum: [aggregate, detailed]
                   stallSeconds:
                     description: 'Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
 
@@ -142,6 +158,8 @@ spec:
                   rule: has(self.entrypoint) != has(self.script)
                 - message: a script takes no parameters; use script.args
                   rule: '!has(self.script) || !has(self.parameters) || size(self.parameters) == 0'
+                - message: initialWeightsSha256 needs initialWeights
+                  rule: '!has(self.initialWeightsSha256) || has(self.initialWeights)'
               strategy:
                 description: Your own server-side algorithm. If it is set, ``rounds`` is an upper limit. If unset, ``aggregation`` applies.
                 type: object
@@ -1679,6 +1697,15 @@ spec:
         - fieldPath: .spec.task.initialWeights
           message: spec.task.initialWeights is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.initialWeights) == has(oldSelf.spec.task.initialWeights) && (!has(self.spec.task.initialWeights) || self.spec.task.initialWeights == oldSelf.spec.task.initialWeights))'
+        - fieldPath: .spec.task.initialWeightsSha256
+          message: spec.task.initialWeightsSha256 is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.initialWeightsSha256) == has(oldSelf.spec.task.initialWeightsSha256) && (!has(self.spec.task.initialWeightsSha256) || self.spec.task.initialWeightsSha256 == oldSelf.spec.task.initialWeightsSha256))'
+        - fieldPath: .spec.task.dataset
+          message: spec.task.dataset is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.dataset) == has(oldSelf.spec.task.dataset) && (!has(self.spec.task.dataset) || self.spec.task.dataset == oldSelf.spec.task.dataset))'
+        - fieldPath: .spec.task.disclosure
+          message: spec.task.disclosure is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.disclosure) == has(oldSelf.spec.task.disclosure) && (!has(self.spec.task.disclosure) || self.spec.task.disclosure == oldSelf.spec.task.disclosure))'
         - fieldPath: .spec.coordinator.checkpoint
           message: spec.coordinator.checkpoint is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'

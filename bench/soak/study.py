@@ -27,11 +27,11 @@ import yaml
 from safetensors.numpy import load_file
 
 from bench.soak import task
+from fedcore.sites.gate.audit import read_audit
 
 _FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
 _ENTRYPOINT = "task:SoakTask"
-_SITES = ("a", "b", "c")
-_FAULTS = ("site disk", "coordinator disk", "hang", "link", "link", "worker dies", "site dies", "coordinator dies")
+_FAULTS = ("site disk", "coordinator disk", "hang", "link", "straggler", "worker dies", "site dies", "coordinator dies")
 _QUIET_SHARE = 0.3
 """The last part of the study has no faults, so that a leak would show in processes that live long."""
 _STUCK_SECONDS = 600.0
@@ -113,36 +113,42 @@ class Service:
 class Study:
     """The processes, disks and links."""
 
-    def __init__(self, folder: Path, rounds: int, stack: ExitStack) -> None:
-        self.folder = folder
+    def __init__(self, folder: Path, names: str, rounds: int, stack: ExitStack) -> None:
+        self.folder, self.names = folder, names
         (folder / "code").mkdir()
         shutil.copy(task.__file__, folder / "code")
         self._environment = os.environ | {"PYTHONPATH": str(folder / "code"), "SOAK_FOLDER": str(folder), "OMP_NUM_THREADS": "1"}
-        for name in ("hub", *_SITES):
+        for name in ("hub", *names):
             (folder / name).mkdir()
-            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={16_000 + 40 * rounds}k", "tmpfs", folder / name], check=True)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={16_000 + 100 * rounds}k", "tmpfs", folder / name], check=True)
             stack.callback(subprocess.check_call, ["umount", "--lazy", str(folder / name)])
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
-        self.links = [Link(port) for _ in _SITES]
+        self.links = [Link(port) for _ in names]
         key, sites = self._ask("hub", "site", "coordinator", "token.key").strip(), []
-        rule = {"name": "soak", "approval": "none", "entrypoint": _ENTRYPOINT, "limits": {"epochs": 1, "rounds": rounds}}
-        for index, name in enumerate(_SITES):
+        rule = {
+            "name": "soak",
+            "approval": "once",
+            "members": "quorum",
+            "entrypoint": _ENTRYPOINT,
+            "limits": {"epochs": 1, "rounds": rounds},
+        }
+        for index, name in enumerate(names):
             sites.append(yaml.safe_load(self._ask(name, "site", "init", name))[0] | {"indexes": str(index)})
             (folder / name / "site.yaml").write_text(json.dumps({"hubs": [{"url": self.links[index].url, "key": key}], "jobs": [rule]}))
         spec = {
             "rounds": rounds,
             "task": {"entrypoint": _ENTRYPOINT, "stallSeconds": 3},
             "workload": {"policy": "fixed"},
-            "quorum": {"percent": 100},
+            "quorum": {"percent": 75},
             "security": {"secureAggregation": {"mode": "required"}},
-            "workers": {"replicas": len(_SITES), "sites": sites},
+            "workers": {"replicas": len(names), "sites": sites},
         }
         job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "soak"}, "spec": spec}
         (folder / "hub/job.yaml").write_text(json.dumps(job))
         options = f"--job job.yaml --run-dir run --token-key token.key --host 127.0.0.1 --port {port} --metrics-port 0"
         self.hub = self._start("hub", f"coordinator {options}", stack)
-        self.sites = [self._start(name, "site run", stack) for name in _SITES]
+        self.sites = [self._start(name, "site run", stack) for name in names]
         self._ballast: dict[Path, float] = {}
 
     def _ask(self, name: str, *arguments: str) -> str:
@@ -152,6 +158,15 @@ class Study:
         service = Service(command.split(), self.folder / name, self.folder / f"{name}.log", self._environment)
         stack.callback(service.stop)
         return service
+
+    def approve(self) -> None:
+        """Approve the job at each site. Nobody is there to approve anything later."""
+        deadline = time.monotonic() + _STUCK_SECONDS
+        for name in self.names:
+            file = self.folder / name / "site/jobs.json"
+            while not (file.exists() and json.loads(file.read_bytes())["jobs"]) and time.monotonic() < deadline:
+                time.sleep(0.1)
+            self._ask(name, "site", "approve", "soak", "--yes")
 
     @property
     def version(self) -> int:
@@ -170,12 +185,12 @@ class Study:
                     pass
 
     def inject(self, fault: str, generator: random.Random) -> None:
-        index, seconds = generator.randrange(len(_SITES)), generator.uniform(0.2, 8)
+        index, seconds = generator.randrange(len(self.sites)), generator.uniform(0.2, 8)
         site = self.sites[index]
         if fault.endswith("disk"):
             self._ballast[(site if fault == "site disk" else self.hub).folder / "ballast"] = time.monotonic() + seconds
-        elif fault == "hang":
-            (self.folder / f"hang-{index}").touch()
+        elif fault in {"hang", "straggler"}:
+            (self.folder / f"{fault}-{index}").touch()
         elif fault == "link":
             self.links[index].break_for(seconds)
         else:
@@ -195,7 +210,7 @@ class Study:
         return {}
 
 
-def measure_study(rounds: int, faults: int, seed: int, keep: Path | None) -> dict[str, Any]:
+def measure_study(sites: int, rounds: int, faults: int, seed: int, keep: Path | None) -> dict[str, Any]:
     """Return whether each model equals that of a plain loop, and the memory in the last tenth of the rounds relative to the first."""
     if sys.platform != "linux" or ctypes.CDLL(None).unshare(_CLONE_NEWNS):
         raise SystemExit("the soak mounts small disks in a namespace of its own, which only root on Linux can")
@@ -204,11 +219,14 @@ def measure_study(rounds: int, faults: int, seed: int, keep: Path | None) -> dic
     plan = sorted((generator.randint(1, int(rounds * (1 - _QUIET_SHARE))), _FAULTS[n % len(_FAULTS)]) for n in range(faults))
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        study = Study(folder, rounds, stack)
+        study = Study(folder, "abcd"[:sites], rounds, stack)
         if keep is not None:
             stack.callback(shutil.copytree, folder, keep, dirs_exist_ok=True, ignore=shutil.ignore_patterns("ballast", "*.key"))
+        study.approve()
         memory = _run(study, list(plan), generator, rounds)
-        expected = task.reference(rounds)
+        audit = [line for path in folder.glob("?/site/audit.jsonl") for line in read_audit(path)]
+        members = {line["round"]: line["members"] for line in audit if "members" in line}
+        expected = task.reference([members[number] for number in sorted(members)])
         seen = [line.split() for path in folder.glob("seen-*") for line in path.read_text().splitlines()]
         finals = [*folder.glob("hub/run/model.safetensors"), *folder.glob("?/site/*/model.safetensors")]
         seen += [[str(rounds), task.digest(load_file(path)["model"])] for path in finals]
@@ -219,6 +237,10 @@ def measure_study(rounds: int, faults: int, seed: int, keep: Path | None) -> dic
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
             "coordinator_starts": study.hub.starts,
+            "further_approvals_needed": sum(line["event"] == "waiting" for line in audit) - sites,
+            "requests_repeated": sum("repeated" in line for line in audit),
+            "stragglers_canceled": sum(log.read_bytes().count(b" superseded ") for log in folder.glob("?/site/*/worker-*.log")),
+            "rounds_without_a_site": sum(len(indexes) < sites for indexes in members.values()),
             "models_checked": len({version for version, _ in seen}),
             "models_wrong": len({version for version, found in seen if found != expected[int(version)]}),
             "sites_with_final_model": len(list(folder.glob("?/site/*/model.safetensors"))),

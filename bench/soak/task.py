@@ -5,13 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 import threading
+import time
 from pathlib import Path
 
 import numpy as np
 
 from fedcore.tasks import Context, Trained, Weights, Work
 
-SAMPLES = (10, 20, 34)
+SAMPLES = (10, 20, 34, 16)
 VALUES = 2000
 
 
@@ -25,19 +26,19 @@ def digest(model: np.ndarray) -> str:
     return hashlib.sha256(model.tobytes()).hexdigest()[:16]
 
 
-def reference(rounds: int) -> list[str]:
-    """Return the digest of each global model, from a plain loop."""
+def reference(members: list[list[int]]) -> list[str]:
+    """Return the digest of each global model, from a plain loop over the members of each round."""
     model, states = np.zeros(VALUES, np.float32), np.zeros((len(SAMPLES), VALUES))
     digests = [digest(model)]
-    for number in range(1, rounds + 1):
-        trained = [step(model, state, index, number) for index, state in enumerate(states)]
-        model = np.average(trained, axis=0, weights=np.array(SAMPLES, float)).astype(np.float32)
+    for number, indexes in enumerate(members, 1):
+        trained = [step(model, states[index], index, number) for index in indexes]
+        model = np.average(trained, axis=0, weights=np.array(SAMPLES, float)[indexes]).astype(np.float32)
         digests.append(digest(model))
     return digests
 
 
 class SoakTask:
-    """Notes each global model that it gets, and hangs once when it is told to."""
+    """Notes each global model that it gets, and hangs or straggles once when it is told to."""
 
     def __init__(self, context: Context) -> None:
         self._context, self._folder = context, Path(os.environ["SOAK_FOLDER"])
@@ -57,4 +58,10 @@ class SoakTask:
         if (order := self._folder / f"hang-{index}").exists():
             order.unlink()
             threading.Event().wait()
+        if (order := self._folder / f"straggler-{index}").exists():
+            order.unlink()
+            for batch in range(50):
+                if not work.superseded():
+                    time.sleep(0.1)
+                    work.report(batch / 50)
         return Trained({"model": model}, self.samples())

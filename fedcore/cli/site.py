@@ -24,19 +24,6 @@ if TYPE_CHECKING:
 
 _USAGE = 2
 _ASK_SECONDS = 0.5
-_PROTECTED = "records are protected against any organizer, within this budget"
-_UNPROTECTED = (
-    "raw files stay here, and the site limits and records what it is asked. An organizer who sets out to learn about individuals may "
-    "still succeed, so approve only if you trust the organizer not to try"
-)
-_SURVIVAL_COUNTS = (
-    "survival curves reveal the number of events in each time bin, which may be 1. No threshold applies, and secure aggregation hides "
-    "only the site, not the record"
-)
-_HISTOGRAMS = (
-    "boosting reveals every category, and histograms whose bins may hold a single record. No threshold applies, and secure aggregation "
-    "hides only the site, not the record"
-)
 
 
 class _SiteGroup(CliGroup):
@@ -119,6 +106,8 @@ def join(
     invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
     name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
     data: Annotated[Path | None, typer.Option(help="File or folder with this site's data for the job.")] = None,
+    person: Annotated[str, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is one person.")] = "",
+    allow: Annotated[str, typer.Option(metavar="LEVEL", help="Highest disclosure level: noisy, aggregate (the default) or detailed.")] = "",
     reveal: Annotated[str, typer.Option(metavar="METRIC,...", help="Metrics that may leave the site. Default: none.")] = "",
     update: Annotated[bool, typer.Option("--update", help="Change the policy that is here, and keep a copy of it.")] = False,
 ) -> None:
@@ -136,7 +125,8 @@ def join(
     with _reporting():
         given = Invitation.read(invitation)
         metrics = [metric.strip() for metric in reveal.split(",") if metric.strip()]
-        reply, problems = join_job(given, name, _POLICY, data=data, metrics=metrics, update=update)
+        rules = {field: value for field, value in {"person": person, "allow": allow}.items() if value}
+        reply, problems = join_job(given, name, _POLICY, data=data, rules=rules, metrics=metrics, update=update)
     print(printable(f"{_POLICY} allows the job {given.parsed_job.name} at {given.address}; {name}.key is your private key"))
     print(f"fingerprint of the invitation: {given.fingerprint}\nfingerprint of your key:       {show_fingerprint(reply.public_key)}")
     for problem in problems:
@@ -443,8 +433,8 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
         state, why = ("paused", problem) if problem and job["state"] in {"approved", "paused"} else (job["state"], job["why"])
         print(_terms(job, state, why, files=files))
     with _reporting():
-        if ReleaseLog(state_dir).pending():
-            print("new statistics are waiting for approval; see fedcore site release")
+        if any(log.pending() for log in ReleaseLog.of_site(state_dir)):
+            print("a release is waiting for approval; see fedcore site release")
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site approve study[/bold]")
@@ -508,35 +498,37 @@ def release(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Approve it even if it differs from an earlier one by only a few people.")] = False,
 ) -> None:
-    """Review and approve new statistics of the site's table.
+    """Review and approve new statistics or a regression.
 
-    Every release after the site's first one needs approval.
+    All but the first statistics of a dataset need approval, and so does whatever differs from an earlier release by only a few people.
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
-    from fedcore._util.text import count
+    from fedcore._util.text import count, printable
     from fedcore.cli.stats import describe
     from fedcore.tables.statistics.releases import ReleaseLog
 
-    log = ReleaseLog(state_dir)
     with _reporting():
-        found, earlier = [one for one in log.pending() if one.id.startswith(prefix)], log.released()
+        logs = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
+        found = [(log, one) for log in logs for one in log.pending() if one.id.startswith(prefix)]
         if not found:
             raise ValueError(f"no {'such ' if prefix else ''}release is waiting in {state_dir}; pass the site's directory as --state-dir")
-        if len(found) > 1:
-            raise ValueError("several releases are waiting; choose one of " + ", ".join(f"{one.id[:8]} ({one.data})" for one in found))
-    (chosen,) = found
-    print(f"release {chosen.id[:8]} of {chosen.data}\n\n{describe([chosen.summary])}\n\n{count(len(earlier), 'earlier release')}:")
+        if len({one.id for _, one in found}) > 1:
+            raise ValueError("several releases are waiting; choose one of " + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found))
+    log, chosen = found[0]
+    earlier = logs[log]
+    content = f"{chosen.people} people: {printable(chosen.title)}" if chosen.summary is None else describe([chosen.summary])
+    print(f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n{count(len(earlier), 'earlier release')}:")
     for one in earlier:
-        print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {one.summary.people} people: {', '.join(one.question)}")
+        print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {one.people} people: {printable(one.title)}")
     risks = chosen.risks(earlier)
     for risk in risks:
-        print(f"warning: {risk}")
+        print(f"warning: {printable(risk)}")
     if risks and not force:
         print("not approved: the difference between the releases could reveal their values; wait for more data, or pass --force")
         raise typer.Exit(1)
     if not yes:
-        typer.confirm("Release these statistics?", abort=True)
+        typer.confirm("Release this?", abort=True)
     log.approve(chosen)
     print("approved")
 
@@ -561,6 +553,7 @@ def check(
     from fedcore.sites.offers import Offer
     from fedcore.sites.policy import read_policy
     from fedcore.sites.runner import decide, describe_files
+    from fedcore.sites.terms import describe_terms
     from fedcore.spec.loading import InvalidJobError, load_job
 
     with _reporting():
@@ -574,8 +567,7 @@ def check(
     with _reporting():
         project = read_approved_files(offer.entrypoint, None, rules.own_files)
     decision = decide(rules, offer, project.sha256, None, started=0, deviated=0)
-    members = None if decision.rule is None else decision.rule.members
-    terms = {"offer": offer.model_dump(by_alias=True), **describe_files(project), "members": members}
+    terms = {"offer": offer.model_dump(by_alias=True), **describe_files(project), "terms": describe_terms(offer, rules, decision.grant)}
     print(_terms(terms, decision.state, decision.why, files=files))
     raise typer.Exit(int(decision.state == "refused"))
 
@@ -609,73 +601,19 @@ def _title(job: Mapping[str, Any]) -> str:
     return f"{offer['namespace']}/{offer['name']}" if offer["namespace"] else str(offer["name"])
 
 
-def _describe_privacy(plan: Mapping[str, Any] | None) -> str:
-    if plan is None:
-        return "no noise is added"
-    metrics = f", including noisy {', '.join(one['name'] for one in plan['metrics'])}" if plan["metrics"] else ""
-    return f"epsilon {plan['epsilon']:g} at delta {plan['delta']:g} for each {plan['unit']}{metrics}"
-
-
-def _describe_cohort(job: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the partners, and the smallest sum that the site would agree to."""
-    from fedcore.protocol.groups import requires_all_members
-    from fedcore.sites.offers import CohortTerms
-
-    if job["offer"].get("cohort") is None:
-        return []
-    cohort = CohortTerms.model_validate(job["offer"]["cohort"])
-    sites = [site for site in cohort.sites if set(site.indexes) != set(job["offer"]["indexes"])]
-    partners = [f"{site.name} {site.public_key or '(no key yet, so it cannot take part)'}" for site in sites]
-    partners += ["the organizer's own workers"] * (cohort.organizations - len(cohort.sites))
-    if cohort.smallest >= cohort.organizations or requires_all_members(job.get("members"), len(cohort.sites)):
-        allowed = f", although the job allows {cohort.smallest}" if cohort.smallest < cohort.organizations else ""
-        smallest = f"all {cohort.organizations} organizations{allowed}"
-    else:
-        smallest = (
-            f"{cohort.smallest} of {cohort.organizations} organizations. If a site misses a round, the difference between two sums "
-            "approximates its update; to prevent that, all partners need members: all in their policies"
-        )
-    sampling = f"{cohort.per_round} of {cohort.workers} workers in each round. Sums of different samples can reveal this site's update"
-    return [
-        *(("" if position else "partners", text) for position, text in enumerate(partners)),
-        ("smallest sum", smallest),
-        *([("sampling", sampling)] if (cohort.per_round or cohort.workers) < cohort.workers else []),
-        ("fingerprint", f"{cohort.fingerprint} (every partner must see the same; compare by phone)"),
-    ]
-
-
-def _warning(offer: Mapping[str, Any]) -> str | None:
-    """Return what a built-in task reveals regardless of the site's thresholds."""
-    from fedcore.sites.policy import BOOSTING, REGRESSION
-
-    if offer["entrypoint"] == BOOSTING:
-        return _HISTOGRAMS
-    return _SURVIVAL_COUNTS if offer["entrypoint"] == REGRESSION and "binWidth" in offer["parameters"] else None
-
-
 def _terms(job: Mapping[str, Any], state: str, why: str = "", *, files: bool = False) -> str:
     """Return lines that describe a job's state and the terms that the site would agree to."""
     from fedcore._util.text import printable
 
     offer = job["offer"]
-    evaluates = offer.get("evaluateOnly")
     lines = {
         "id": job.get("id"),
         "entrypoint": offer["entrypoint"],
         "codeSha256": job["codeSha256"] or "not installed",
         "files": f"{len(job['files'])} in {job['folder']}" if job.get("files") else None,
-        "parameters": ", ".join(f"{name}={'; '.join(value.splitlines())}" for name, value in offer["parameters"].items()) or "none",
-        "work": "evaluation only" if evaluates else f"{offer['rounds']} rounds, up to {offer['epochs']:g} epochs in each",
-        "slots": ", ".join(map(str, offer["indexes"])) or "none",
-        "combined by": offer["algorithm"],
-        "methods": ", ".join(offer.get("methods", ())) or None,
-        "visibility": "this site's metrics" if evaluates else "only the sum" if offer["masked"] else "each update",
-        "privacy": _describe_privacy(offer.get("privacy")),
-        "protection": _PROTECTED if offer.get("privacy") else _UNPROTECTED,
-        "warning": _warning(offer),
     }
     title = f"{_title(job)}: {state}{f' ({why})' if why else ''}"
-    shown = [(name, value) for name, value in (*lines.items(), *_describe_cohort(job)) if value is not None]
+    shown = [(name, value) for name, value in (*lines.items(), *job["terms"]) if value is not None]
     if files:
         shown += [(digest[:12], name) for name, digest in job.get("files", {}).items()]
         shown += [("not covered", f"{name} ({reason})") for name, reason in sorted(job.get("leftOut", {}).items())]

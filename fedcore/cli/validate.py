@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.local.job_files import find_job_file, read_project
+from fedcore.reporting.disclosure import describe_disclosure
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
@@ -51,11 +52,20 @@ def validate(paths: Sequence[Path], overrides: Sequence[tuple[str, str]] = (), *
             print(f"error: the task of {path} does not work", file=sys.stderr)
             exit_code = _INVALID
             continue
-        print(f"{path}: valid", file=sys.stderr if resolved else sys.stdout)
+        print(f"{path}: valid", *describe_disclosure(job.spec), sep="\n  ", file=sys.stderr if resolved else sys.stdout)
+        _warn_of_limits(job)
         if resolved:
             start = "---\n" if len(paths) > 1 else ""
             print(f"{start}{resolved_yaml(draft, job)}", end="")
     return exit_code
+
+
+def _warn_of_limits(job: FederatedJob) -> None:
+    spec = job.spec
+    for field, limit in {"aggregation.maxNorm": spec.aggregation.max_norm, "transport.maxChange": spec.transport.max_change}.items():
+        if limit is not None and spec.masking is not None:
+            why = "because a rejected update reveals something about their data"
+            print(f"warning: sites refuse spec.{field} with secure aggregation, {why}; use spec.aggregation.clipNorm", file=sys.stderr)
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:

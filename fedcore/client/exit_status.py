@@ -42,6 +42,7 @@ class PublicCause(StrEnum):
     POLICY = "the policy of its site does not allow what the job asks for"
     VIOLATION = "secure aggregation refused a request of the coordinator"
     ROLLBACK = "its site has to approve that rounds are repeated"
+    FAILURES = "its site has to approve going on after three failed requests"
     CHANGED_TERMS = "the coordinator changed the job after this worker had joined it"
     VERSION = "it has another version of secure aggregation"
     NO_DATA = "it has no training samples"
@@ -89,6 +90,12 @@ class ExitStatus:
         return str(self.cause or (PublicCause.INVALID if self.reason is ExitReason.INVALID else PublicCause.FAILED))
 
     @property
+    def is_task_failure(self) -> bool:
+        """Whether the task may have failed because of the records, and not because of the machine or the protocol."""
+        of_task = {None, PublicCause.PARAMETER, PublicCause.IMPORT, PublicCause.DATA, PublicCause.STATE}
+        return self.reason in {ExitReason.CRASHED, ExitReason.INVALID} and self.cause in of_task
+
+    @property
     def exit_code(self) -> int:
         """Exit code of the process."""
         return 3 if self.quorum_failed else _EXIT_CODES[self.reason]
@@ -99,6 +106,16 @@ def after_stop(reason: str) -> ExitStatus:
     if reason == "Retired":
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
     return ExitStatus(ExitReason.STOPPED, f"the job has ended: {reason}", reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE})
+
+
+def needs_rollback(rollbacks: int, first_round: int) -> ExitStatus:
+    """Return the exit status of a worker that is asked to repeat rounds without an approval."""
+    message = (
+        f"the coordinator asks to repeat the rounds from {first_round} on, after a lost checkpoint or a change of code. A second answer "
+        "may reveal more than one; if the organizer confirms the cause, start this worker with "
+        f"--approve-rollback {rollbacks}:{first_round}"
+    )
+    return ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK)
 
 
 def after_fault(code: int, message: str) -> ExitStatus:

@@ -48,6 +48,8 @@ class Contribution:
     """Name of the codec, if the coordinator has to decode the body."""
     sealed: SealedUpdate | None = None
     """Set instead of ``body`` if the update has to be masked before it leaves the worker."""
+    weights: memoryview | None = None
+    """The update as a safetensors file, before it was compressed or sealed. It is for the site's own records."""
 
 
 class Trainer(Protocol):
@@ -81,21 +83,21 @@ class Pipeline:
     ----------
     transforms : sequence of Transform
     codec : Codec
-    rounded : callable (samples) -> int
-        Rounds a sample count to the precision that the site is willing to reveal.
+    weight : callable (samples) -> int
+        Returns the weight of an update, which is the sample count that the site reveals.
     """
 
     transforms: Sequence[Transform] = ()
     codec: Codec = PLAIN
-    rounded: Callable[[int], int] = int
+    weight: Callable[[int], int] = int
 
     @classmethod
-    def of_job(cls, welcome: Welcome, own_clip_norm: float | None = None, rounded: Callable[[int], int] = int) -> Self:
+    def of_job(cls, welcome: Welcome, own_clip_norm: float | None = None, weight: Callable[[int], int] = int) -> Self:
         """Return the pipeline of a job. The lower of the job's and the worker's own clip norm applies."""
         values = dict(welcome.transforms)
         if limits := [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]:
             values[Clipping.option.path] = min(limits)
-        return cls(make_transforms(values), make_codec(welcome.compression), rounded)
+        return cls(make_transforms(values), make_codec(welcome.compression), weight)
 
     @property
     def needs_base(self) -> bool:
@@ -178,7 +180,7 @@ class Client:
             transform.on_client(update)
         if update.samples != report.samples:
             report = report.model_copy(update={"samples": update.samples})
-        update.samples = self._pipeline.rounded(update.samples)
+        update.samples = self._pipeline.weight(update.samples)
         body = codec.encode(update)
         if isinstance(body, Rejected):
             return Contribution(report.model_copy(update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}))
@@ -187,8 +189,8 @@ class Client:
             self._store.write(order.round, snapshot)
             report = report.model_copy(update={"has_state": True}) if snapshot else report
         if isinstance(body, SealedUpdate):
-            return Contribution(report, sealed=body)
-        return Contribution(report, body, codec.name if codec.compresses else "")
+            return Contribution(report, sealed=body, weights=file.body)
+        return Contribution(report, body, codec.name if codec.compresses else "", weights=file.body)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path  # noqa: TC003 - pydantic reads the annotations
-from typing import Annotated, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
@@ -11,6 +11,9 @@ from pydantic import AfterValidator, Field, model_validator
 from fedcore._util.process.options import ProcessOptions, is_loopback
 from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+
+if TYPE_CHECKING:
+    from fedcore.tasks.task import DatasetRules
 
 
 def check_url(url: str) -> str:
@@ -52,10 +55,6 @@ class WorkerOptions(ProcessOptions):
             "termination_file",
             "lifeline_fd",
             "job_id",
-            "columns",
-            "person",
-            "min_count",
-            "regression",
             "temporary_state",
         }
     )
@@ -79,7 +78,8 @@ class WorkerOptions(ProcessOptions):
     coordinator_key: Annotated[str, AfterValidator(check_public)] = ""
     """Public key of the coordinator, as printed by fedcore site coordinator. Required with --site."""
     policy: Path | None = None
-    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/sites.md). Requires --job."""
+    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/sites.md). Requires --job and
+    --state-dir."""
     secure_aggregation: bool = False
     """Require secure aggregation for every update, regardless of the coordinator (docs/privacy.md)."""
     roster: Path | None = None
@@ -93,7 +93,9 @@ class WorkerOptions(ProcessOptions):
     """With secure aggregation: number of organizations that may collude with the coordinator. The job may assume more. The default
     applies only to a site, or with --secure-aggregation, --roster or --policy."""
     approve_rollback: str = Field("", pattern=r"^(\d+:\d+)?$")
-    """With secure aggregation: agree to repeat rounds that the coordinator has lost. The worker's error message has the value."""
+    """Agree to repeat rounds that the coordinator has lost. The worker's error message has the value."""
+    approve_failures: int = Field(0, ge=0)
+    """With --policy: agree to go on after this many failed requests. The worker's error message has the value."""
     clip_norm: float | None = Field(None, gt=0)
     """Clip each delta from the global model to this L2 norm, or to the job's limit if that is smaller."""
     privacy_ledger: Path | None = None
@@ -123,15 +125,7 @@ class WorkerOptions(ProcessOptions):
     model_file: Path | None = None
     """Write the final model to this file when the job has ended."""
     site_dir: Path | None = None
-    """Directory that all jobs of a site share. It records which statistics the site has released (docs/statistics.md)."""
-    columns: tuple[str, ...] = ()
-    """Columns that fedcore.tasks.statistics may describe. Set by the policy."""
-    person: str | None = None
-    """Column that identifies a person. Set by the policy."""
-    min_count: int = Field(10, ge=1)
-    """Suppress statistics of fewer people. Set by the policy."""
-    regression: tuple[int, float] | None = None
-    """Minimum rows per category and maximum parameters per row of a regression. Set by the policy."""
+    """Directory that all jobs of a site share. It has the privacy ledger and the release log of each dataset."""
     job_dir: Path | None = None
     """Directory to prepend to the import path."""
     ready_file: Path | None = None
@@ -154,6 +148,7 @@ class WorkerOptions(ProcessOptions):
     """How long to retry when the coordinator does not respond. The default is longer than it takes to move its pod to another node."""
     drain_seconds: float = Field(20.0, ge=0)
     """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a pod."""
+    _dataset: DatasetRules | None = None
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
@@ -165,6 +160,8 @@ class WorkerOptions(ProcessOptions):
             raise ValueError("--site needs --index, and cannot be used with --token-file, which the site's key replaces, or with --attempt")
         if self.policy is not None and not self.job:
             raise ValueError("--policy needs --job, the name of the job in the policy")
+        if self.policy is not None and self.state_dir is None:
+            raise ValueError("--policy needs --state-dir, or a restart would forget which requests the worker has answered")
         return self
 
     @model_validator(mode="after")
@@ -185,6 +182,17 @@ class WorkerOptions(ProcessOptions):
     def _usable_proxy(self) -> Self:
         find_proxy(self.coordinator)
         return self
+
+    @property
+    def dataset(self) -> DatasetRules | None:
+        """The rules of the job's dataset. Only a policy sets them, so they have no flag."""
+        return self._dataset
+
+    def with_dataset(self, rules: DatasetRules) -> Self:
+        """Return a copy with these rules."""
+        options = self.model_copy()
+        options._dataset = rules  # noqa: SLF001 - of this class
+        return options
 
     @property
     def has_demands(self) -> bool:

@@ -8,6 +8,8 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.client.lifecycle import Contribution
     from fedcore.protocol.messages import TaskKind, TaskOrder, UpdateReport
@@ -33,13 +35,17 @@ class Protection:
         """Return what to send for a result of training or evaluation. A protocol may hold the result back, and send keys instead."""
         return contribution
 
-    def withhold(self, report: UpdateReport) -> UpdateReport:
-        """Return a report without the numbers that must not be sent in the clear."""
+    def take_metrics(self, report: UpdateReport) -> UpdateReport:
+        """Keep a report's metrics for a masked sum, and return the report with their names. The gate then removes the values."""
         return report
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out an order of one of the protocol's own `kinds`."""
         raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"the job has no secure aggregation, but the coordinator orders {order.kind}"))
+
+    def summed_with(self, counted: Collection[int]) -> list[int]:
+        """Return the members of the current sum, given the workers that the coordinator says it has counted."""
+        return sorted(counted)
 
     def forget(self) -> None:
         """Discard the update that `seal` has held back."""

@@ -27,7 +27,7 @@ from fedcore.tasks.errors import DeclinedError, InvalidParameterError, NotPrivat
 from fedcore.tasks.methods import call_method, list_methods
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import seeded
-from fedcore.tasks.task import Context, RegressionLimits, StatisticsPolicy, Work, creating_task
+from fedcore.tasks.task import Context, Work, creating_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -103,9 +103,7 @@ class TaskRunner:
             planned_epochs=welcome.planned_epochs,
             is_baseline=is_baseline,
             state_dir=state_dir,
-            site_dir=options.site_dir,
-            statistics=StatisticsPolicy(options.columns, options.person, options.min_count) if options.columns else None,
-            regression=None if options.regression is None else RegressionLimits(*options.regression),
+            dataset=options.dataset,
             log=lambda line: log_event("task", message=line),
             private=welcome.privacy is not None if trains else bool(welcome.trained_privately),
         )

@@ -408,8 +408,10 @@ class Coordinator:
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
 
     def _open_initial(self) -> Upload | None:
-        given = self._input.job.spec.task.initial_weights
-        return open_initial(self._options.job.parent / given, self._options.run_dir / SPOOL) if given else None
+        task, options = self._input.job.spec.task, self._options
+        if not task.initial_weights:
+            return None
+        return open_initial(options.job.parent / task.initial_weights, options.run_dir / SPOOL, task.initial_weights_sha256)
 
     def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
         """Replay the run's past events to the counters and the view, and subscribe both to new events."""

@@ -8,6 +8,7 @@ from dataclasses import replace
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.fingerprint import hash_file
 from fedcore.aggregation.tensors.model_file import StoredFile, has_half_precision, write_widened
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file, read_exactly
 from fedcore.coordinator.errors import StartupError
@@ -43,7 +44,7 @@ def read_token_key(path: Path | None) -> str:
         raise StartupError(f"--token-key: {error}") from None
 
 
-def open_initial(path: Path, spool: Path) -> Upload:
+def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
     """Open and validate the job's initial weights. Half-precision tensors are converted to float32, in a copy in the folder ``spool``.
 
     Many checkpoints store in bfloat16 a network that trains in float32, and small training steps would be lost in half precision.
@@ -51,6 +52,8 @@ def open_initial(path: Path, spool: Path) -> Upload:
     location = "spec.task.initialWeights"
     with ExitStack() as refused:
         try:
+            if sha256 is not None and (found := hash_file(path)) != sha256:
+                raise StartupError(f"{location}: {path} has the SHA-256 {found}, but initialWeightsSha256 is {sha256}")
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             refused.callback(os.close, descriptor)
             file = SpoolFile(descriptor, os.fstat(descriptor).st_size)

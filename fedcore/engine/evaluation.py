@@ -35,7 +35,7 @@ def summarize_evaluation(
     ``own`` has the validation metrics of the workers that train, and ``tests`` the test metrics of those that only evaluate, by index.
     """
     validation, test = (combine(one for _, one in sorted(given.items())) for given in (own, tests))
-    values, pooled, details = validation.pool()
+    values, pooled, details, resolution = validation.pool()
     tested = test.pool()
     own_names = {*values, *validation.failed}
     server = {
@@ -58,6 +58,7 @@ def summarize_evaluation(
         noisy=[name for name in values if name not in hidden and state.has_noisy_metrics] or None,
         pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
         details=_merge(details, hidden, tested.details) or None,
+        resolution=_merge(resolution, hidden, tested.resolution) or None,
     )
     return note_evaluation(state, features, event)
 

@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, ONE, score_bins, tail_bins
+from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, ONE, find_score_bins, score_bins
 from fedcore.metrics.statistic import FAILED, Statistic
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
 IGNORED_LABEL = -100
-_BIN_RANGES = np.arcsinh([0.0, 64.0, 2.0**20, np.finfo(np.float64).max])
-"""Between two of these, the bins of a histogram are evenly spaced in asinh(|logit|)."""
 
 
 # Means and sums
@@ -279,7 +277,8 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     """Compute the area under the ROC curve; for 3 to 64 classes, its one-vs-rest macro average.
 
     Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide around 0, 0.036 at a logit of 30, and
-    1.5% of the logit from 64 to a million. Coarser ones cover all larger values. Records in one bin count as ties.
+    1.5% of the logit from 64 to a million. Coarser ones cover all larger values. Records in one bin count as ties. In a secure job
+    with sites, the bins are much coarser, and suit only real logits or probabilities (docs/evaluation.md).
 
     Parameters
     ----------
@@ -697,7 +696,5 @@ def _histogram(kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits:
         return FAILED
     columns = np.arange(logits.shape[1])
     classes = max(len(columns), 2)
-    size, tail = score_bins(classes), tail_bins(classes)
-    distances = np.interp(np.arcsinh(np.abs(logits)), _BIN_RANGES, [0, size / 2 - tail, size / 2 - tail / 8, size / 2])
-    bins = np.minimum(size / 2 + np.copysign(distances, logits), size - 1).astype(np.int64)
-    return _counts(kind, classes, 2 * (columns * size + bins) + (labels[:, None] == (1 if classes == 2 else columns)))
+    bins = columns * score_bins(classes) + find_score_bins(logits, classes)
+    return _counts(kind, classes, 2 * bins + (labels[:, None] == (1 if classes == 2 else columns)))

@@ -27,6 +27,8 @@ CALIBRATION_BINS = 10
 NOISY_BINS = 24
 _MIN_DEVIATIONS = 4
 _CURVE_POINTS = 60
+_BIN_RANGES = np.arcsinh([0.0, 64.0, 2.0**20, np.finfo(np.float64).max])
+"""Between two of these, the bins of a histogram are evenly spaced in asinh(|logit|)."""
 
 
 def tail_bins(classes: int) -> int:
@@ -37,6 +39,14 @@ def tail_bins(classes: int) -> int:
 def score_bins(classes: int) -> int:
     """Return the number of bins in the histogram of each class. Two classes share one histogram."""
     return 16384 // classes + 2 * tail_bins(classes)
+
+
+def find_score_bins(logits: _Floats, classes: int) -> NDArray[np.int64]:
+    """Return the bins of float64 logits of any shape, as int64 of the same shape."""
+    size, tail = score_bins(classes), tail_bins(classes)
+    distances = np.interp(np.arcsinh(np.abs(logits)), _BIN_RANGES, [0, size / 2 - tail, size / 2 - tail / 8, size / 2])
+    bins: NDArray[np.int64] = np.minimum(size / 2 + np.copysign(distances, logits), size - 1).astype(np.int64)
+    return bins
 
 
 def _quotient(entries: Entries, _classes: int) -> float:
@@ -89,6 +99,26 @@ def _average_precision(entries: Entries, classes: int) -> float:
         if negatives.any() and positives.any()
     ]
     return math.fsum(areas) / len(areas)
+
+
+def _tied_area(negatives: _Floats, positives: _Floats) -> float:
+    """Return the largest error of the AUC: a tied pair counts as 1/2, but may be 0 or 1."""
+    return float(positives @ negatives / (2 * negatives.sum() * positives.sum()))
+
+
+def _tied_precision(negatives: _Floats, positives: _Floats) -> float:
+    """Bound the error of the average precision. At best, a bin's positives all precede its negatives; at worst, they follow one by one."""
+    true, false, own, tied = (counts[positives > 0] for counts in (np.cumsum(positives), np.cumsum(negatives), positives, negatives))
+    last = true + false
+    first = last - own + 1
+    value, best = own @ (true / last), own @ (true / (last - tied))
+    worst = (own - false * (1 / first + np.log(last / first))).sum()  # the integral bounds the sum of 1 / rank
+    return float(max(best - value, value - worst) / own.sum())
+
+
+def _resolution(error: Callable[[_Floats, _Floats], float], entries: Entries, classes: int) -> float:
+    errors = [error(negatives, positives) for negatives, positives in _histograms(entries, classes) if negatives.any() and positives.any()]
+    return math.fsum(errors) / len(errors)
 
 
 def _noisy_roc_auc(entries: Entries, _classes: int) -> float:
@@ -150,6 +180,8 @@ class StatisticKind:
     detail: Callable[[Entries, int], dict[str, Any] | None] | None = None
     support: Callable[[Entries, int], float] | None = None
     """Number of records on which the value rests, if that can be far less than all of them."""
+    resolution: Callable[[Entries, int], float] | None = None
+    """Upper bound on the error that ties within bins cause."""
     reveals_scores: bool = False
     """Whether an entry may describe the score and label of a single record."""
 
@@ -178,8 +210,10 @@ KINDS = {
     "recall": _by_class(partial(_per_class, 0, 1)),
     "f1": _by_class(partial(_per_class, 1, 1)),
     "confusion_matrix": StatisticKind(lambda classes: classes**2, None, max_classes=128, detail=_confusion_matrix),
-    "roc_auc": _ranked(_roc_auc, detail=partial(_curve, "roc")),
-    "average_precision": _ranked(_average_precision, detail=partial(_curve, "precision_recall")),
+    "roc_auc": _ranked(_roc_auc, detail=partial(_curve, "roc"), resolution=partial(_resolution, _tied_area)),
+    "average_precision": _ranked(
+        _average_precision, detail=partial(_curve, "precision_recall"), resolution=partial(_resolution, _tied_precision)
+    ),
     "failed": StatisticKind(lambda _: 0, None),
 }
 """``failed`` stands for predictions that are not numbers. Any sum that includes it is ``failed`` too."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedcore.metrics.kinds import KINDS
 from fedcore.metrics.statistic import MAX_ENTRIES, MIN_SITE_SUPPORT, Statistic, add_statistics
 from fedcore.protocol.messages import MAX_METRICS
 
@@ -85,7 +86,12 @@ class ClientMetrics(NamedTuple):
         pooled = {name: value for name, statistic in statistics.items() if (value := statistic.value(min_support)) is not None}
         means = {name: value for name, value in self.metrics.items() if name not in statistics}
         details = {name: detail for name, statistic in statistics.items() if (detail := statistic.detail()) is not None}
-        return PooledMetrics(dict(sorted((means | pooled).items())), sorted(pooled), details)
+        resolution = {
+            name: bound(one.entries, one.classes)
+            for name, one in statistics.items()
+            if name in pooled and (bound := KINDS[one.kind].resolution)
+        }
+        return PooledMetrics(dict(sorted((means | pooled).items())), sorted(pooled), details, resolution)
 
 
 class PooledMetrics(NamedTuple):
@@ -95,6 +101,8 @@ class PooledMetrics(NamedTuple):
     pooled: list[str]
     """Names of the values that come from statistics. The others are means of the clients' values."""
     details: dict[str, dict[str, Any]]
+    resolution: dict[str, float]
+    """For each AUC and average precision: an upper bound on the error that ties within bins cause."""
 
 
 def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:

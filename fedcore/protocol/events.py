@@ -454,7 +454,7 @@ class VersionEvaluated(Event):
     """A global model has been evaluated. Version 0 is the initial model."""
 
     omitted_if_none = frozenset(
-        {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details"}
+        {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details", "resolution"}
         | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final"}
     )
 
@@ -482,6 +482,8 @@ class VersionEvaluated(Event):
     """Names of the metrics that the job's strategy has computed."""
     details: Mapping[str, Mapping[str, Any]] | None = None
     """Curves and confusion matrices by name of the metric. Each has a ``kind``, and the lists ``x`` and ``y``, or ``matrix``."""
+    resolution: Mapping[str, float] | None = None
+    """For each pooled AUC and average precision: an upper bound on its error, because the scores in one bin count as ties."""
     main_metric: str | None = None
     """The metric that selects the best model."""
     mode: Literal["max", "min"] | None = None

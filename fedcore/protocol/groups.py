@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.protocol.seeds import shuffled_indexes
 
@@ -40,24 +40,41 @@ def split_groups(workers: int, per_round: int | None = None, seed: int = 0, roun
     return groups
 
 
-def requires_all_members(members: str | None, sites: int) -> bool:
-    """Return whether a site joins only sums of all members, given its ``members`` setting and the number of sites in the job."""
-    return members == "all" if members else 0 < sites <= FEW_SITES
+class SumMembers(NamedTuple):
+    """The members that a site requires in every sum, of updates and of metrics alike."""
+
+    everyone: bool
+    """Whether a sum must include every site. Otherwise a quorum is enough."""
+    problem: str = ""
+    """Why the job cannot meet that, if it cannot."""
+
+    def describe(self, smallest: int, organizations: int) -> str:
+        """Return the line of the approval, given the fewest organizations that the job allows in a sum."""
+        if self.everyone or smallest >= organizations:
+            return f"all {organizations} organizations" + (f", although the job allows {smallest}" if smallest < organizations else "")
+        return (
+            f"{smallest} of {organizations} organizations. If a site misses a round, the difference between two sums approximates its "
+            "update; to prevent that, all partners need members: all in their policies"
+        )
 
 
-def explain_partial_sums(workers: int, per_round: int | None, sites: Mapping[int, str]) -> str | None:
-    """Return why a job cannot meet ``members: all``, or None if each of its sums covers every site.
+def decide_members(setting: str | None, sites: Mapping[int, str], workers: int, per_round: int | None) -> SumMembers:
+    """Decide the members of a site's sums from its ``members`` setting. The policy, the approval and the worker all use this.
 
-    ``sites`` maps worker indexes to their sites. Sums over changing samples are linear equations, which the coordinator can solve for
-    each update.
+    ``sites`` maps worker indexes to their sites, and is empty without a roster. Sums over changing samples are linear equations, which the
+    coordinator can solve for each update, so ``all`` rules out sampling.
     """
+    if not (setting == "all" if setting else 0 < len(set(sites.values())) <= FEW_SITES):
+        return SumMembers(everyone=False)
+    sites = sites or {index: str(index) for index in range(workers)}
     if per_round is not None and per_round < workers:
         reason = f"each round adds up only {per_round} of {workers} workers (quorum.workersPerRound)"
     elif any({sites[index] for index in group if index in sites} != set(sites.values()) for group in split_groups(workers)):
         reason = f"the workers are added up in groups of at most {MAX_GROUP_SIZE}, and not every site is in each group"
     else:
-        return None
-    return f"{reason}, but this site joins only sums of all sites (members: all, the default with up to {FEW_SITES} sites)"
+        return SumMembers(everyone=True)
+    rule = f"this site joins only sums of all sites (members: all, the default with up to {FEW_SITES} sites)"
+    return SumMembers(everyone=True, problem=f"{reason}, but {rule}")
 
 
 def unmasking_threshold(workers: int, organisations: Iterable[str], colluding: int) -> int:

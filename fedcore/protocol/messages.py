@@ -280,6 +280,10 @@ class Welcome(Message):
     resumable_uploads: bool | None = None
     """True if the coordinator can resume an upload, and takes it in parts; see `DIGEST_HEADER`."""
     parameters: dict[str, str]
+    dataset: str | None = Field(None, max_length=63)
+    """``task.dataset``, for a worker with a policy."""
+    disclosure: Literal["aggregate", "detailed"] | None = None
+    """``task.disclosure``."""
     clip_norm: float | None = Field(None, gt=0)
     """If set, the worker clips its delta to this L2 norm."""
     compression: str | None = None
@@ -382,6 +386,10 @@ class SumOrder(Message):
     """For ``open``: signatures of this list, by index."""
     holders: dict[str, tuple[int, ...]] = Field(default_factory=dict)
     """For ``share``: the members that add up each metric (`fedcore.privacy.secure_aggregation.metrics`)."""
+    bins: dict[str, int] = Field(default_factory=dict)
+    """For ``share``: the number of coarse bins of each histogram of scores (`fedcore.metrics.coarse`). Others keep their fine bins."""
+    eval_samples: dict[int, _Count] = Field(default_factory=dict)
+    """With ``bins``: the validation samples from which they were chosen, by index."""
 
 
 class SumAnswer(Message):
@@ -393,6 +401,8 @@ class SumAnswer(Message):
     """Sent with the offer: the samples behind each metric that the worker has, and behind its loss."""
     members: tuple[int, ...] = Field((), max_length=32)
     """Sent with the offer if the worker joins only a sum of exactly these members, all of which are then needed to unmask it."""
+    coarse: bool | None = None
+    """Sent with the offer: True if the worker adds up histograms of scores only in coarse bins."""
     metrics: dict[_MetricName, Hex] = Field(default_factory=dict, max_length=2 * MAX_METRICS + 1)
     """Sent with the encrypted shares: the masked metrics, as ring elements."""
     statistics: dict[_MetricName, str] = Field(default_factory=dict, max_length=MAX_METRICS)

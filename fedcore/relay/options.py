@@ -16,10 +16,6 @@ _OF_DEVICES = (
     "ceiling_delta",
     "ceiling_unit",
     "privacy_slots",
-    "columns",
-    "person",
-    "min_count",
-    "regression",
     "slow",
 )
 """Worker options that only a process that runs the task can enforce."""

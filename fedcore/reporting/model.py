@@ -194,6 +194,8 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
             notes.append("Clients without training samples do not evaluate.")
     for name, (samples, _) in summary.get("metrics_partial", {}).items():
         notes.append(f"{name} covers only {count(samples, 'sample')}.")
+    for name, error in summary.get("metrics_resolution", {}).items():
+        notes.append(f"Resolution of the last {name}: scores in one bin count as ties, which changes it by at most {error:.4f}.")
     if latest is not None and latest.test_samples:
         notes.append(f"The test set has {count(latest.test_samples, 'sample')}.")
     if best is not None and latest is not None and latest.mode is not None:

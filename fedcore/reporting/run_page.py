@@ -44,6 +44,7 @@ def run_page(
     job: str = "",
     notes: Sequence[str] = (),
     results: Sequence[Section] = (),
+    disclosure: Sequence[str] = (),
 ) -> Page:
     """Return the content of the report.
 
@@ -59,6 +60,8 @@ def run_page(
         Notes to show at the top, for example about missing data.
     results
         Sections that come first.
+    disclosure
+        Sentences on the job's disclosure level.
     """
     phase = summary["phase"]
     done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
@@ -82,7 +85,12 @@ def run_page(
         phase=phase,
         ending=ending,
         notes=[*messages, *notes],
-        sections=[*results, *model_sections(summary, history, model_plots(history, _CAPTIONS), pictures), operations],
+        sections=[
+            *results,
+            *model_sections(summary, history, model_plots(history, _CAPTIONS), pictures),
+            Section("Disclosure", notes=disclosure),
+            operations,
+        ],
         job=job,
     )
 

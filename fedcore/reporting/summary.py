@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.events import Event, VersionEvaluated
 
+_POOR_RESOLUTION = 0.05
+"""Above this, the result has a caveat. The actual error is usually a small part of the resolution."""
+
 
 @dataclass(frozen=True, slots=True)
 class End:
@@ -135,6 +138,7 @@ def _selection(state: RunState, last: VersionEvaluated) -> dict[str, Any]:
         "metrics_noisy": last.noisy,
         "metrics_server": last.server,
         "metrics_partial": {name: [samples, total(last, name)] for name, samples in partial.items()} or None,
+        "metrics_resolution": dict(last.resolution or {}) or None,
         "metrics_clients": last.clients,
         "initial_metrics": dict(evaluations[0].metrics) if 0 in evaluations else None,
         "main_metric": last.main_metric,
@@ -213,6 +217,9 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         sentences.append(f"NaN or infinity at some worker left {when} without a value of {first_names(list(failed), 8)}; {advice}")
     if ignored := summary.get("rounds_not_compared"):
         sentences.append(f"{summary['main_metric']} covers too little data in {_name_rounds(ignored)} to compare it with earlier rounds")
+    for name, error in summary.get("metrics_resolution", {}).items() if summary["metrics"] else ():
+        if error > _POOR_RESOLUTION:
+            sentences.append(f"{name} may be off by up to {error:.2f}, because many scores share a bin and count as ties")
     by_coverage: dict[tuple[int, int], list[str]] = {}
     for name, (samples, total) in summary.get("metrics_partial", {}).items() if summary["metrics"] else ():
         by_coverage.setdefault((samples, total), []).append(name)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -120,7 +120,9 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
     from fedcore.reporting.run_page import run_page
 
     pictures = draw(history)
-    page = render(run_page(summary, history, pictures, job=job, notes=notes, results=[results_section(run_dir)]))
+    page = render(
+        run_page(summary, history, pictures, job=job, notes=notes, results=[results_section(run_dir)], disclosure=_read_disclosure(run_dir))
+    )
     folder = run_dir / PLOTS
     folder.mkdir(exist_ok=True)
     files = {f"{name}.{kind}": content for name, kinds in pictures.items() for kind, content in kinds.items()}
@@ -130,6 +132,17 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
         write_atomically(folder / name, content)
     write_atomically(run_dir / REPORT, page)
     return run_dir / REPORT
+
+
+def _read_disclosure(run_dir: Path) -> list[str]:
+    """Describe the disclosure level of a run's job, unless its job file is missing or invalid."""
+    from fedcore.reporting.disclosure import describe_disclosure
+    from fedcore.spec.loading import InvalidJobError, load_job
+    from fedcore.tasks.errors import InvalidParameterError
+
+    with suppress(InvalidJobError, InvalidParameterError):
+        return describe_disclosure(load_job(run_dir / JOB).spec)
+    return []
 
 
 @contextmanager

@@ -231,7 +231,7 @@ class SimulatedClients:
             folder = self._folder / f"client-{index}"
             with _naming(index):
                 try:
-                    runner = runner_class(welcome)(self._create_task, welcome, options, folder, self._pipeline.rounded)
+                    runner = runner_class(welcome)(self._create_task, welcome, options, folder)
                 except EmptyClientError:
                     self._empty.add(index)
                     return None

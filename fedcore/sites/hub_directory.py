@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from pydantic import ValidationError
 
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.options import is_loopback
@@ -238,7 +239,7 @@ def _with_sites(draft: Draft, names: Sequence[str]) -> Draft:
 
 
 def _with_code(draft: Draft, project: Path) -> dict[str, Any]:
-    """Return the job with the checksums of the code in the project, if it is there."""
+    """Return the job with the checksums of its code and its start file, if they are in the project."""
     spec = check_draft(draft).spec
     if not spec.workers.sites:
         raise ValueError(f"{draft.source} has no sites; name them, for example with --sites hospital-a,hospital-b,hospital-c")
@@ -246,6 +247,8 @@ def _with_code(draft: Draft, project: Path) -> dict[str, Any]:
     entrypoint = spec.task.worker_entrypoint
     if files := read_code(entrypoint, project, spec.workers.code.may_differ):
         data["spec"]["workers"]["code"] = {**(data["spec"]["workers"].get("code") or {}), "files": files}
+    if spec.task.initial_weights and (start := project / spec.task.initial_weights).is_file():
+        data["spec"]["task"]["initialWeightsSha256"] = spec.task.initial_weights_sha256 or hash_file(start)
     return data
 
 

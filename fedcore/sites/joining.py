@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
 import yaml
+from pydantic import ValidationError
 
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key, show_fingerprint
 from fedcore.sites.approved_files import read_approved_files
 from fedcore.sites.invitation import Reply
 from fedcore.sites.offers import ExpectedCode, Offer
-from fedcore.sites.policy import STATISTICS, SitePolicy, read_policy
+from fedcore.sites.policy import DEFAULT_DATASET, SitePolicy, locate_policy, read_policy
 from fedcore.sites.runner import decide
 from fedcore.sites.same_code import find_difference, read_code
 from fedcore.spec.loading import load_settings
+from fedcore.tasks.disclosure import job_disclosure
+from fedcore.tasks.errors import InvalidParameterError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from pathlib import Path
 
     from fedcore.sites.invitation import Invitation
@@ -28,7 +32,14 @@ _HEADER = "# What this site allows; anything else is refused. FedCore's docs/sit
 
 
 def join_job(
-    invitation: Invitation, name: str, policy: Path, *, data: Path | None = None, metrics: Sequence[str] = (), update: bool = False
+    invitation: Invitation,
+    name: str,
+    policy: Path,
+    *,
+    data: Path | None = None,
+    rules: Mapping[str, str] | None = None,
+    metrics: Sequence[str] = (),
+    update: bool = False,
 ) -> tuple[Reply, list[str]]:
     """Write a site's key, policy and reply, and the hub's certificate authority. An existing key is kept.
 
@@ -40,7 +51,9 @@ def join_job(
     policy : Path
         File for the policy, which allows no more than the job asks for. The other files are written beside it.
     data : Path, optional
-        The site's data for the job.
+        The site's data for the job. If it is a dataset already, it keeps its rules.
+    rules : mapping, optional
+        Further fields of that dataset.
     metrics : sequence of str
         Metrics that may leave the site.
     update : bool
@@ -73,7 +86,17 @@ def join_job(
     authority = f"hub-{show_fingerprint(invitation.certificate_authority).replace(' ', '')[:16]}.pem"
     hub = {"url": invitation.address, "key": invitation.hub_key} | ({"caFile": authority} if invitation.certificate_authority else {})
     before = load_settings(policy, SitePolicy).model_dump(mode="json", by_alias=True, exclude_unset=True) if policy.exists() else None
-    after = _allow(before or {}, hub, offer, data, metrics)
+    try:
+        methods = () if job_disclosure(job.spec).is_built_in else offer.methods
+        after = _allow(before or {}, hub, offer, methods, metrics)
+        if data is not None or rules:
+            after = _with_dataset(after, offer, folder, data, rules or {})
+        locate_policy(SitePolicy.model_validate_json(json.dumps(after), strict=False), policy.absolute())
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise ValueError(f"{'.'.join(map(str, problem['loc'])) or policy}: {problem['msg'].removeprefix('Value error, ')}") from None
+    except InvalidParameterError as error:
+        raise ValueError(str(error)) from None
     if before not in (None, after) and not update:
         known = [one for one in (before or {}).get("hubs", ()) if one["url"] == hub["url"] and one["key"] != hub["key"]]
         warning = f", and has another key for {hub['url']}: verify the invitation by phone" if known else ""
@@ -93,7 +116,7 @@ def join_job(
     return reply, _find_problems(read_policy(policy), offer, ExpectedCode.of(job.spec))
 
 
-def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path | None, metrics: Sequence[str]) -> dict[str, Any]:
+def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, methods: Sequence[str], metrics: Sequence[str]) -> dict[str, Any]:
     """Return the policy with the hub added, and with a rule for this job that is based on the rule that matched it before."""
     rules = policy.get("jobs", [])
     position = next((position for position, rule in enumerate(rules) if fnmatchcase(offer.name, rule["name"])), len(rules))
@@ -102,15 +125,23 @@ def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, data: Path
     rule |= {"name": offer.name, "approval": "each" if rule.get("approval") == "each" else "once", "entrypoint": offer.entrypoint}
     rule["parameters"] = {name: [value] if value == "any" else value for name, value in offer.parameters.items()}
     rule["limits"] = {**rule.get("limits", {}), "epochs": offer.epochs, "rounds": offer.rounds}
-    methods = {name: rule.get("methods", {}).get(name, {}) for name in offer.methods if name != "train"}
-    if methods and not offer.entrypoint.startswith(STATISTICS):  # the rule for statistics allows its method, whatever the reply's size
-        rule["methods"] = rule.get("methods", {}) | methods
+    if listed := [name for name in methods if name != "train"]:
+        rule["methods"] = {name: {} for name in listed} | rule.get("methods", {})
     rule |= {"secureAggregation": "required"} if offer.masked else {}
     rule |= {"evaluateOnly": True} if offer.evaluate_only else {}
-    rule |= {} if data is None else {"data": {**rule.get("data", {}), "path": str(data.absolute())}}
     hubs = {one["url"]: one for one in policy.get("hubs", ())} | {hub["url"]: hub}
     reveal = {"metrics": [], **policy.get("reveal", {})} | ({"metrics": [*metrics]} if metrics else {})
     return policy | {"hubs": [*hubs.values()], "jobs": [*rules[:position], rule, *rest], "reveal": reveal}
+
+
+def _with_dataset(policy: dict[str, Any], offer: Offer, folder: Path, data: Path | None, rules: Mapping[str, str]) -> dict[str, Any]:
+    """Return the policy with the job's dataset. Data that is known already keeps its name, and thus its rules and its budget."""
+    datasets, rule = policy.get("datasets", {}), next(rule for rule in policy["jobs"] if rule["name"] == offer.name)
+    same = [name for name, one in datasets.items() if not (data and one.get("path")) or (folder / one["path"]).resolve() == data.resolve()]
+    name = same[0] if len(same) == 1 else offer.dataset or rule.get("dataset") or (offer.name if datasets else DEFAULT_DATASET)
+    dataset = {**datasets.get(name, {}), **({} if data is None else {"path": str(data.absolute())}), **rules}
+    jobs = [one | {"dataset": name} if one is rule else one for one in policy["jobs"]]
+    return policy | {"datasets": datasets | {name: dataset}, "jobs": jobs}
 
 
 def _find_problems(policy: SitePolicy, offer: Offer, expected: ExpectedCode) -> list[str]:
@@ -121,6 +152,4 @@ def _find_problems(policy: SitePolicy, offer: Offer, expected: ExpectedCode) -> 
         return [str(error)]
     decision = decide(policy, offer, project.sha256, None, started=0, deviated=0)
     problems = [decision.why if decision.state == "refused" else find_difference(expected, code)]
-    if offer.entrypoint.startswith(STATISTICS) and (rule := policy.rule(offer.name)) and rule.statistics is None:
-        problems.append("the policy must list the columns that may be described (docs/statistics.md)")
     return [problem for problem in problems if problem]

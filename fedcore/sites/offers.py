@@ -11,24 +11,40 @@ from __future__ import annotations
 import hashlib
 import json
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated, Any, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, computed_field
 from pydantic.alias_generators import to_camel
 
+from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.auth.keys import is_signed, read_public, show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
+from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from fedcore.protocol.auth.keys import Challenger
+    from fedcore.protocol.messages import Welcome
     from fedcore.spec import Site, Spec
 
 MAX_REASON_CHARS = 200
 DELIVERING = "Delivering"
 """`Offer.phase` of a job on a cluster that has succeeded, for a site that still lacks its final model."""
+_NOT_TERMS = {"uid", "name", "namespace", "path", "coordinator_key", "code", "phase", "restarts", "contested", "spec_sha256"}
+"""The fields of an `Offer` that locate the job or change while it runs. An approval covers all others."""
+_NOT_SETTINGS = {"run_id", "index", "evaluator", "parameters", "privacy", "dataset", "disclosure", "masking.entrypoint"}
+"""The terms of a `Welcome` that differ between runs and slots, or have their own field in an `Offer`."""
+
+
+def list_settings(welcome: Welcome) -> dict[str, str]:
+    """Return the remaining terms of a welcome as JSON, by names such as ``clip_norm`` and ``encoding.width``."""
+    flat: dict[str, Any] = {}
+    for name, value in welcome.terms.items():
+        if name not in _NOT_SETTINGS:
+            flat |= {f"{name}.{part}": one for part, one in value.items()} if isinstance(value, dict) else {name: value}
+    return {name: json.dumps(value, sort_keys=True) for name, value in flat.items() if value is not None and name not in _NOT_SETTINGS}
 
 
 class _Message(BaseModel):
@@ -73,6 +89,10 @@ class CohortTerms(_Message):
             min_epochs=spec.masking.min_epochs,
             per_round=spec.masking.per_round,
         )
+
+    def members(self, setting: str | None) -> SumMembers:
+        """Return what a site with this ``members`` setting requires of each sum."""
+        return decide_members(setting, {index: site.name for site in self.sites for index in site.indexes}, self.workers, self.per_round)
 
     @property
     def roster(self) -> dict[int, str]:
@@ -127,8 +147,17 @@ class Offer(_Message):
     """The site's worker slots in the job."""
     entrypoint: str = Field(max_length=256)
     parameters: dict[str, str] = {}
-    rounds: int
-    epochs: float
+    dataset: str | None = Field(None, max_length=63)
+    disclosure: Literal["aggregate", "detailed"] | None = None
+    """The level that the author declares."""
+    settings: dict[str, str] = {}
+    """All other terms that the site's workers will be given; see `list_settings`."""
+    initial_weights: str | None = Field(None, max_length=64)
+    """SHA-256 of the start file. Empty if the job has a start file but does not pin it."""
+    per_round: int | None = None
+    """``quorum.workersPerRound``."""
+    rounds: int = Field(ge=1)
+    epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     algorithm: str
     """How the updates are combined (``spec.aggregation.algorithm``, or ``strategy``)."""
@@ -154,12 +183,7 @@ class Offer(_Message):
     @property
     def spec_sha256(self) -> str:
         """SHA-256 of the terms that a site agrees to. The site computes it locally, so the hub cannot misrepresent it."""
-        terms = [self.entrypoint, self.parameters, self.rounds, self.epochs, self.algorithm, self.masked]
-        terms += [sorted(self.indexes)]
-        terms += [] if self.cohort is None else [self.cohort.model_dump()]
-        terms += [] if self.privacy is None else [self.privacy.model_dump()]
-        terms += [list(self.methods)] if self.methods else []
-        terms += ["evaluate only"] if self.evaluate_only else []
+        terms = self.model_dump(exclude=_NOT_TERMS)
         return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
 
     def lists(self, site: str, public_key: str) -> bool:
@@ -181,6 +205,11 @@ class Offer(_Message):
             indexes=tuple(sorted(index for index in (site.slots if site else ()) if index < spec.workers.replicas)),
             entrypoint=spec.task.worker_entrypoint,
             parameters=spec.task.worker_parameters,
+            dataset=spec.task.dataset,
+            disclosure=spec.task.disclosure,
+            settings=list_settings(make_welcome(spec, "", evaluator=None if trains else 0)),
+            initial_weights=spec.task.initial_weights and (spec.task.initial_weights_sha256 or ""),
+            per_round=spec.quorum.workers_per_round,
             rounds=spec.rounds,
             epochs=spec.workload.ceiling,
             algorithm=spec.algorithm_name,

@@ -11,7 +11,6 @@ import json
 import math
 import os
 import sys
-import threading
 import time
 from collections import deque
 from contextlib import closing, suppress
@@ -21,35 +20,32 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from fedcore._util.files.fingerprint import fingerprint, hash_file
 from fedcore._util.files.lock import lock_file
-from fedcore._util.files.sync import NO_SPACE, write_atomically
+from fedcore._util.files.sync import NO_SPACE, append_durably, write_atomically
 from fedcore._util.process.log import log_event
 from fedcore._util.process.options import ProcessOptions
 from fedcore.client.exit_status import EXIT_DISK_FULL, ExitReason, PublicCause, after_stop
-from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
-from fedcore.client.transport.http import HttpClient
 from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.protocol.auth.keys import public_text, read_site_key
-from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import HUB_PATH
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, STATE
 from fedcore.reporting.run_directory import write_json
 from fedcore.sites.approved_files import ApprovedFiles, describe_changes, read_approved_files
-from fedcore.sites.identity import prove_identity
-from fedcore.sites.offers import DELIVERING, Offer, SiteReport, read_offers
-from fedcore.sites.policy import REFUSED, HubAddress, SitePolicy, WorkLimits, audit_time, read_policy, write_audit
+from fedcore.sites.gate.audit import AUDIT, audit_time, read_audit, write_audit
+from fedcore.sites.gate.hub import POLL_SECONDS, HubWatcher
+from fedcore.sites.offers import DELIVERING, Offer
+from fedcore.sites.policy import REFUSED, ApprovedTerms, HubAddress, SitePolicy, WorkLimits, read_policy
 from fedcore.sites.same_code import DIFFERS, find_difference, read_code
+from fedcore.sites.terms import describe_terms
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
-from fedcore.version import build_version
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from fedcore._util.files.fingerprint import Fingerprint
+    from fedcore.sites.gate.audit import AuditEvent
     from fedcore.sites.offers import CohortTerms
-    from fedcore.sites.policy import AuditEvent, JobRule, RelaySettings
+    from fedcore.sites.policy import Grant, RelaySettings
     from fedcore.supervision.supervisor import Event
 
 JOBS = "jobs.json"
@@ -58,12 +54,11 @@ STALE = "jobs.stale"
 """A marker file that exists while `JOBS` cannot be updated. It is empty, so it can be created on a full disk."""
 APPROVALS = "approvals.json"
 """The site's approvals by job ID, as written by ``fedcore site approve``."""
-AUDIT = "audit.jsonl"
+_AUTOMATIC = "automatic.jsonl"
+"""The jobs that were approved without a person, with their slots."""
 REPORT = "report.json"
 EARLIER_MODEL = "earlier-model.safetensors"
 """The previous final model of a run that has been continued."""
-_POLL_SECONDS = 5.0
-"""Interval between polls of a hub."""
 _LOOK_SECONDS = 1.0
 """Interval between checks of the site's files."""
 _SCAN_SHARE = 0.05
@@ -71,6 +66,8 @@ _SCAN_SHARE = 0.05
 _CODE_CHANGED = "the installed code has changed since it was approved"
 _DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
 _ROLLED_BACK = "the coordinator says that it has to repeat rounds"
+_FAILED = "three requests have failed or were declined, and each tells the organizer something about the data; see the audit log"
+_OFFERED_AGAIN = "a job with this name was approved automatically before, and another run or other slots would get all answers again"
 _KILL_SECONDS = 25.0
 """How long workers have to stop before they are killed. It exceeds their drain time, but not the 30 s that Kubernetes and systemd grant."""
 _RESTARTS = RestartPolicy(max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60)
@@ -162,10 +159,13 @@ class SiteDecision(NamedTuple):
     state: Literal["approved", "refused", "waiting"]
     """``waiting`` means that the job needs an approval."""
     why: str = ""
-    rule: JobRule | None = None
+    grant: Grant | None = None
+    """What the policy allows the job, unless it is refused."""
 
 
-def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval | None, *, started: float, deviated: float) -> SiteDecision:
+def decide(
+    policy: SitePolicy, offer: Offer, installed: str, approval: Approval | None, *, started: float, deviated: float, repeated: bool = False
+) -> SiteDecision:
     """Decide whether the site takes part in a job.
 
     Parameters
@@ -176,34 +176,43 @@ def decide(policy: SitePolicy, offer: Offer, installed: str, approval: Approval 
         The approval of this job.
     started, deviated : float
         When ``fedcore site run`` was started, and when a worker last refused what the coordinator asked for; 0 for never.
+    repeated : bool
+        Whether the site has already spent its automatic approval of a job with this name.
     """
     rule = policy.rule(offer.name)
     problems = ["the policy does not name this job"] if rule is None else rule.check(offer, installed)
     if not installed:
         problems.append(f"{offer.entrypoint} is not installed")
-    if rule is None or problems:
+    grant = None
+    if rule is not None and offer.entrypoint == rule.entrypoint:
+        try:
+            grant = policy.admit_offer(rule, offer)
+        except ValueError as error:
+            problems.append(str(error))
+    if grant is None or problems:
         return SiteDecision("refused", "; ".join(problems))
-    if rule.approval == "none" and not deviated:
-        return SiteDecision("approved", rule=rule)
+    why, is_automatic = "", grant.rule.approval == "none"
+    if is_automatic and not (deviated or repeated):
+        return SiteDecision("approved", grant=grant)
     if deviated and (approval is None or approval.at < deviated):
-        return SiteDecision("waiting", _DEVIATED)
-    if approval is None:
-        return SiteDecision("waiting", "nobody has approved it yet")
-    if approval.spec_sha256 != offer.spec_sha256:
-        return SiteDecision("waiting", "its terms differ from those that were approved")
-    if approval.code_sha256 != installed:
-        return SiteDecision("waiting", _CODE_CHANGED)
-    if rule.approval == "each" and approval.at < started:
-        return SiteDecision("waiting", "it was approved before the last start")
-    return SiteDecision("approved", rule=rule)
+        why = _DEVIATED
+    elif approval is None:
+        why = _OFFERED_AGAIN if is_automatic else "nobody has approved it yet"
+    elif approval.spec_sha256 != offer.spec_sha256:
+        why = "its terms differ from those that were approved"
+    elif approval.code_sha256 != installed:
+        why = _CODE_CHANGED
+    elif grant.rule.approval == "each" and approval.at < started:
+        why = "it was approved before the last start"
+    return SiteDecision("waiting" if why else "approved", why, grant)
 
 
-def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str, folder: Path) -> SitePolicy:
+def narrow(policy: SitePolicy, grant: Grant, offer: Offer, installed: str, folder: Path) -> SitePolicy:
     """Return the policy for the workers of one job. It allows exactly what was offered, so a coordinator cannot ask for more.
 
     With secure aggregation it names a roster in ``folder``, which the caller has to write.
     """
-    cohort = offer.cohort
+    rule, cohort = grant.rule, offer.cohort
     min_epochs = max(rule.limits.min_epochs, 0.0 if cohort is None else cohort.min_epochs)
     exact = {
         "name": offer.name,
@@ -212,12 +221,15 @@ def narrow(policy: SitePolicy, rule: JobRule, offer: Offer, installed: str, fold
         "limits": WorkLimits(epochs=offer.epochs, min_epochs=min_epochs, rounds=offer.rounds),
         "secure_aggregation": "required" if offer.masked else None,
         "evaluate_only": offer.evaluate_only,
-        "job_privacy": offer.privacy,
-        "privacy_slots": None if offer.privacy is None else max(len(set(offer.indexes)), 1),
+        "dataset": grant.name,
+        "methods": {name: limits for name, limits in rule.methods.items() if name in {"train", *offer.methods}},
+        "approved": ApprovedTerms(privacy=offer.privacy, slots=max(len(set(offer.indexes)), 1), settings=offer.settings),
     }
     if cohort is not None:
         exact |= {"roster": rule.roster or _roster_file(folder, cohort), "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
-    return policy.model_copy(update={"hubs": (), "jobs": (rule.model_copy(update=exact),)})
+        exact |= {"members": "all"} if cohort.members(rule.members).everyone else {}
+    datasets = {grant.name: grant.dataset.model_copy(update={"allow": grant.disclosure.level})}
+    return policy.model_copy(update={"hubs": (), "datasets": datasets, "jobs": (rule.model_copy(update=exact),)})
 
 
 def _roster_file(folder: Path, cohort: CohortTerms) -> Path:
@@ -243,58 +255,6 @@ def find_write_problem(state_dir: Path) -> str:
     if not os.access(state_dir, os.W_OK):
         return f"{state_dir} is read-only"
     return f"the disk of {state_dir} is full" if (state_dir / STALE).exists() else ""
-
-
-class _HubWatcher(threading.Thread):
-    """Polls a hub for the site's jobs."""
-
-    def __init__(self, hub: HubAddress, settings: SiteSettings) -> None:
-        super().__init__(name="hub", daemon=True)
-        self.hub = hub
-        self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
-        """(offers, "") after a successful poll, and (None, error) after a failed one."""
-        self.refused: Mapping[str, str] = {}
-        self._code: Mapping[str, str] = {}
-        self._news = threading.Event()
-        self._settings = settings
-        self._client = HttpClient(hub.url + HUB_PATH, settings.ca_file or hub.ca_file)
-        self._told: set[str] = set()
-        """UIDs of the jobs whose coordinators were last told that the site does not take part."""
-
-    def report_code(self, code: Mapping[str, str]) -> None:
-        """Set `SiteReport.code`, and poll at once if it has changed, because no worker starts before the hub has compared it."""
-        if code != self._code:
-            self._code = code
-            self._news.set()
-
-    def run(self) -> None:
-        while True:
-            try:
-                self.answer = (self._ask(), "")
-            except (TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError) as error:
-                self.answer = (None, str(error))
-            for offer in self.answer[0] or ():
-                if offer.path and (offer.uid in self.refused or offer.uid in self._told):
-                    with suppress(TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError):
-                        self._tell_coordinator(offer)
-            self._news.wait(_POLL_SECONDS)
-            self._news.clear()
-
-    def _tell_coordinator(self, offer: Offer) -> None:
-        """Tell a job's coordinator why the site does not take part. This is needed if the coordinator is not the hub itself."""
-        refused = {uid: reason for uid, reason in self.refused.items() if uid == offer.uid}
-        client = HttpClient(self.hub.url + offer.path, self._settings.ca_file or self.hub.ca_file)
-        try:
-            token = prove_identity(client, self._settings.key, self._settings.site, 0, 0, offer.coordinator_key)
-            client.call("fedcore.jobs", (token, SiteReport(version=build_version(), refused=refused).model_dump(by_alias=True)))
-        finally:
-            client.disconnect()
-        self._told = (self._told - {offer.uid}) | refused.keys()
-
-    def _ask(self) -> tuple[Offer, ...]:
-        token = prove_identity(self._client, self._settings.key, self._settings.site, 0, 0, self.hub.key)
-        report = SiteReport(version=build_version(), refused=dict(self.refused), code=dict(self._code)).model_dump(by_alias=True)
-        return read_offers(self.hub.key, token, self._client.call("fedcore.jobs", (token, report)))
 
 
 def _supervisor() -> Supervisor:
@@ -347,8 +307,11 @@ class _Job:
     rollbacks: dict[int, str] = field(default_factory=dict)
     """The rollback that each worker has refused, by index. The worker restarts only after a new approval, which then covers that rollback.
     """
-    wasteful: str = ""
-    """The reason, if the job needs a new approval because retries have spent privacy budget, rather than because of a refusal."""
+    failed_requests: dict[int, str] = field(default_factory=dict)
+    """Likewise, the number of failed requests after which each worker has stopped."""
+    held: str = ""
+    """Why the job needs a new approval since then."""
+    grant: Grant | None = None
     policy: str = ""
     """The policy of its workers, as JSON; empty if none may run."""
     relay: RelaySettings | None = None
@@ -383,9 +346,10 @@ class SiteRunner:
         if self._lock is None:
             raise ValueError(f"--state-dir: another `fedcore site run` uses {settings.state_dir}")
         self._started = time.time()
-        self._watchers: dict[HubAddress, _HubWatcher] = {}
+        self._watchers: dict[HubAddress, HubWatcher] = {}
         self._answers: dict[HubAddress, tuple[tuple[Offer, ...] | None, str]] = {}
         self._jobs: dict[str, _Job] = {}
+        self._automatic = {(line["hub"], line["name"]): line for line in read_audit(self._directory / _AUTOMATIC)}
         self._written: Any = None
         self._unrecorded: deque[tuple[AuditEvent, dict[str, Any]]] = deque(maxlen=_UNRECORDED)
         self._audit_failure: PauseReason | None = None
@@ -446,7 +410,7 @@ class SiteRunner:
         self._flush_audit()
         for hub in [self._settings.hub] if self._settings.hub is not None else self._policy.hubs if self._policy is not None else ():
             if hub not in self._watchers:
-                self._watchers[hub] = _HubWatcher(hub, self._settings)
+                self._watchers[hub] = HubWatcher(hub, self._settings.key, self._settings.ca_file)
                 self._watchers[hub].start()
         for watcher in self._watchers.values():
             if watcher.answer is not self._answers.get(watcher.hub):
@@ -526,7 +490,7 @@ class SiteRunner:
             job.files, job.unreadable = ApprovedFiles(), "--state-dir is the project's folder; choose another, which may be inside it"
         job.installed, job.scanned = job.files.sha256, wanted
         seconds = (time.monotonic() - started) / _SCAN_SHARE
-        job.next_scan = started + seconds if seconds > _POLL_SECONDS else 0.0
+        job.next_scan = started + seconds if seconds > POLL_SECONDS else 0.0
 
     def _reopen(self, job: _Job) -> None:
         """Take part again in a run that is continued after its end, or whose final model is still to be delivered."""
@@ -552,7 +516,7 @@ class SiteRunner:
 
         Refusals count only while all its own workers have been running for a while, since those can be refused right after a restart.
         """
-        steady = time.monotonic() - 2 * _POLL_SECONDS
+        steady = time.monotonic() - 2 * POLL_SECONDS
         running = job.supervisor.running_workers
         own = job.running and all(running.get(index, steady) < steady for index in job.offer.indexes)
         if own and offer.contested > job.offer.contested:
@@ -574,19 +538,18 @@ class SiteRunner:
         elif job.unreadable:
             decision = SiteDecision("refused", job.unreadable)
         else:
-            decision = decide(policy, offer, job.installed, approval, started=self._started, deviated=job.deviated)
+            decision = decide(
+                policy, offer, job.installed, approval, started=self._started, deviated=job.deviated, repeated=self._is_repeated(job)
+            )
         if decision.why == _CODE_CHANGED and approval is not None and approval.files:
             decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
-        if decision.why == _DEVIATED and job.wasteful:
-            decision = decision._replace(why=job.wasteful)
-        if decision.why == _DEVIATED and job.rollbacks:
-            first = min(int(name.partition(":")[2]) for name in job.rollbacks.values())
-            decision = decision._replace(why=f"{_ROLLED_BACK}, from round {first} on; a second sum of a round may reveal more than one")
+        if decision.why == _DEVIATED:
+            decision = decision._replace(why=job.held or _DEVIATED)
         decision = self._check_partners(job, decision)
         self._set_state(job, decision)
-        wanted = ""
-        if policy is not None and decision.rule is not None:
-            narrowed = narrow(policy, decision.rule, offer, job.installed, self._directory / job.id)
+        wanted, job.grant, grant = "", decision.grant, decision.grant if decision.state == "approved" else None
+        if policy is not None and grant is not None:
+            narrowed = narrow(policy, grant, offer, job.installed, self._directory / job.id)
             wanted = narrowed.model_copy(update={"audit": self._audit, "own_files": self._own_files}).model_dump_json(
                 by_alias=True, exclude_none=True
             )
@@ -596,14 +559,19 @@ class SiteRunner:
                 return
             job.policy, job.supervisor, job.failures = wanted, _supervisor(), {}
         job.unwritable = None
-        if decision.rule is not None and job.compared and job.offered and not job.result and self._audit_failure is None:
+        if grant is not None and job.compared and job.offered and not job.result and self._audit_failure is None:
             try:
                 self._prepare(job)
             except OSError as error:
                 job.unwritable = PauseReason.of_write(error, self._directory / job.id, PublicCause.STATE)
                 return
-            job.relay = decision.rule.relay
+            job.relay, job.held = grant.rule.relay, ""
             self._supervise(job, WorkersWanted(tuple(offer.indexes)))
+
+    def _is_repeated(self, job: _Job) -> bool:
+        """Return whether a job would get new counts under a name that was already approved automatically."""
+        first = self._automatic.get((job.hub.key, job.offer.name))
+        return first is not None and not (first["id"] == job.id and set(job.offer.indexes) <= set(first["slots"]))
 
     def _set_state(self, job: _Job, decision: SiteDecision) -> None:
         """Log and record a job's state if it has changed. A job that is approved is paused while the site has a problem."""
@@ -623,12 +591,18 @@ class SiteRunner:
         if (state, why) != (job.state, job.why):
             job.state, job.why = state, why
             log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
-            self._record(job, state, problem=why or None, spec_sha256=job.offer.spec_sha256, code_sha256=job.installed)
+            self._record(
+                job, state, problem=why or None, told=job.public or None, spec_sha256=job.offer.spec_sha256, code_sha256=job.installed
+            )
 
     def _prepare(self, job: _Job) -> None:
         """Write the files that the workers of a job read, unless they are up to date."""
         folder, cohort = self._directory / job.id, job.offer.cohort
         folder.mkdir(mode=0o700, exist_ok=True)
+        if job.grant is not None and job.grant.rule.approval == "none" and (job.hub.key, job.offer.name) not in self._automatic:
+            line = {"hub": job.hub.key, "name": job.offer.name, "id": job.id, "slots": job.offer.indexes}
+            append_durably(self._directory / _AUTOMATIC, f"\n{json.dumps(line)}")
+            self._automatic[job.hub.key, job.offer.name] = line
         if cohort is not None and not _roster_file(folder, cohort).exists():
             write_json(_roster_file(folder, cohort), {str(index): key for index, key in cohort.roster.items()})
         file = folder / "policy.json"
@@ -671,6 +645,7 @@ class SiteRunner:
         arguments += ["--insecure"] if settings.insecure else []
         arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []  # one copy is enough
         arguments += ["--approve-rollback", job.rollbacks[index]] if index in job.rollbacks else []
+        arguments += ["--approve-failures", job.failed_requests[index]] if index in job.failed_requests else []
         job.restarts = offer.restarts
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._directory)}
         log = folder / f"{worker}.log"
@@ -692,10 +667,14 @@ class SiteRunner:
                 with suppress(OSError):  # `_look` tries again
                     self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
-            job.deviated, job.rollbacks, job.wasteful = time.time(), {}, ""
-        elif exited.cause == PublicCause.ROLLBACK.name:
-            job.deviated, job.rollbacks[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
-            job.wasteful = ""
+            job.deviated, job.held, job.rollbacks, job.failed_requests = time.time(), _DEVIATED, {}, {}
+        elif exited.cause in {PublicCause.ROLLBACK.name, PublicCause.FAILURES.name}:
+            needed = job.rollbacks if exited.cause == PublicCause.ROLLBACK.name else job.failed_requests
+            job.deviated, needed[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
+            why = _FAILED
+            if needed is job.rollbacks:
+                why = f"{_ROLLED_BACK}, from round {exited.message.rpartition(':')[2]} on; a second answer may reveal more than one"
+            job.held = job.held if why in job.held else f"{job.held}; {why}".removeprefix("; ")  # one approval covers all slots
         elif exited.exit_code and not job.supervisor.interrupted:
             index, pause_reason = _index(exited.name), PauseReason.of_exit(exited, self._directory / job.id / f"{exited.name}.log")
             # NAME_IN_USE follows every crash, and would hide its cause.
@@ -703,17 +682,16 @@ class SiteRunner:
                 job.failures[index] = pause_reason
             if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
                 job.deviated = time.time()
-                job.wasteful = f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}"
+                job.held = f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}"
 
     def _count_attempts(self, job: _Job, index: int) -> int:
         """Return how often a worker has been charged privacy budget for its latest round."""
-        rule = None if self._policy is None else self._policy.rule(job.offer.name)
-        if job.offer.privacy is None or rule is None:
+        if job.offer.privacy is None or job.grant is None:
             return 0
         from fedcore.privacy.errors import AccountingError
         from fedcore.privacy.ledger import read_ledger  # slow to import, and few jobs are private
 
-        path = self._directory / job.id / STATE / f"{self._settings.site}.ledger" if rule.privacy is None else rule.privacy.ledger
+        path = job.grant.ledger(self._directory) or self._directory / job.id / STATE / f"{self._settings.site}.ledger"
         try:
             rounds = [one.round for one in read_ledger(path) if (one.job, one.index, one.model) == (job.id, index, None)]
         except AccountingError:
@@ -748,7 +726,9 @@ class SiteRunner:
         offer, folder = job.offer, self._directory / job.id
         model = folder / MODEL
         kept = {"file": MODEL, "bytes": model.stat().st_size, "sha256": hash_file(model)} if model.exists() else None
-        updates = [line for line in _read_lines(self._audit) if line.get("id") == job.id and line["event"] == "sent"]
+        lines = [line for line in read_audit(self._audit) if line.get("id") == job.id and line["event"] in {"joined", "sent"}]
+        updates = [line for line in lines if line["event"] == "sent"]
+        joined: dict[str, Any] = next((line for line in reversed(lines) if line["event"] == "joined"), {})
         report = {
             "job": offer.name,
             "hub": job.hub.url,
@@ -756,6 +736,8 @@ class SiteRunner:
             "entrypoint": offer.entrypoint,
             "codeSha256": job.installed,
             "parameters": offer.parameters,
+            "dataset": joined.get("dataset"),
+            "disclosure": joined.get("disclosure"),
             "ended": datetime.now(UTC).isoformat(timespec="seconds"),
             "result": job.result,
             "coordinatorRestarts": job.restarts,
@@ -768,10 +750,6 @@ class SiteRunner:
         log_event("job", name=offer.name, state="ended", why=job.result, report=str(folder / REPORT))
         self._record(job, "ended", result=job.result)
 
-    def _members(self, job: _Job) -> str | None:
-        rule = None if self._policy is None else self._policy.rule(job.offer.name)
-        return None if rule is None else rule.members
-
     def _write_jobs(self) -> None:
         """Write what ``fedcore site jobs`` shows, if it has changed."""
         hubs = [{"url": hub.url, "problem": problem} for hub, (_, problem) in self._answers.items()]
@@ -782,7 +760,7 @@ class SiteRunner:
                 "why": job.why,
                 **describe_files(job.files),
                 "offer": job.offer.model_dump(by_alias=True),
-                "members": self._members(job),
+                "terms": describe_terms(job.offer, self._policy, job.grant),
             }
             for job in self._jobs.values()
         ]
@@ -809,10 +787,3 @@ def _index(worker: str) -> int:
 def _job_id(hub: HubAddress, offer: Offer) -> str:
     """Return a job's ID at this site. A hub cannot forge the ID of another hub's job."""
     return f"{offer.name}-{hashlib.sha256(f'{hub.key}/{offer.uid}'.encode()).hexdigest()[:16]}"
-
-
-def _read_lines(path: Path) -> Iterator[dict[str, Any]]:
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        for line in file:
-            with suppress(ValueError):  # a full disk has cut it short, so nothing was sent on its basis
-                yield dict(json.loads(line))

@@ -27,6 +27,7 @@ from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.aggregation.transforms.staleness import Staleness
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.conflicts import find_conflict
+from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.protocol.groups import FEW_SITES, WorkerGroup, make_groups, split_groups
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
@@ -94,6 +95,7 @@ _IDENTIFIERS = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 _SCRIPT_PATH = r"^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$"
 _MAX_PARAMETER_CHARS = 4096
 _ENTRYPOINT_OR_SCRIPT = "set exactly one of entrypoint and script"
+_CHECKSUM_NEEDS_FILE = "initialWeightsSha256 needs initialWeights"
 _SCRIPT_HAS_ARGS = "a script takes no parameters; use script.args"
 _JOB_NAME = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
 _PUBLIC_KEY = r"^ed25519:[A-Za-z0-9+/]{43}=$"
@@ -199,6 +201,7 @@ class TaskSpec(Model):
         json_schema_extra=rules(
             rule("has(self.entrypoint) != has(self.script)", _ENTRYPOINT_OR_SCRIPT),
             rule("!has(self.script) || !has(self.parameters) || size(self.parameters) == 0", _SCRIPT_HAS_ARGS),
+            rule("!has(self.initialWeightsSha256) || has(self.initialWeights)", _CHECKSUM_NEEDS_FILE),
         )
     )
 
@@ -217,6 +220,14 @@ class TaskSpec(Model):
     initial_weights: str | None = Field(None, min_length=1, max_length=512)
     """Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If
     unset, a worker initializes the model.
+    """
+    initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
+    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore site invite`` fills it in."""
+    dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
+    """Name of the dataset in each site's policy. It can be left out if a site has only one, or its rule for the job names one."""
+    disclosure: Literal["aggregate", "detailed"] | None = None
+    """What the task's outputs can show, as its author declares it to the sites: only aggregates, or single records. If unset, noisy with
+    ``privacy``, detailed if a strategy calls methods other than ``train``, and otherwise aggregate. Built-in analyses know their level.
     """
     stall_seconds: int | None = Field(None, ge=1, le=_YEAR)
     """Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
@@ -243,6 +254,8 @@ class TaskSpec(Model):
             raise broken(("entrypoint", _ENTRYPOINT_OR_SCRIPT if self.script else f"missing; {_ENTRYPOINT_OR_SCRIPT}"))
         if self.script is not None and self.parameters:
             raise broken(("parameters", _SCRIPT_HAS_ARGS))
+        if self.initial_weights_sha256 and not self.initial_weights:
+            raise broken(("initialWeightsSha256", _CHECKSUM_NEEDS_FILE))
         return self
 
 

@@ -21,7 +21,8 @@ def site_table(context: Context) -> Path:
     """Find a worker's table.
 
     It is `Context.data_dir`, unless the job has the task parameter ``table``. That is a path within `Context.data_dir` if the worker has
-    one, and else within the job's folder. ``{index}`` in it stands for the worker's index, as in ``site-{index}.csv``.
+    one. Without one, and without a policy, it is within the job's folder. ``{index}`` in it stands for the worker's index, as in
+    ``site-{index}.csv``.
 
     Parameters
     ----------
@@ -40,8 +41,8 @@ def site_table(context: Context) -> Path:
     TaskSetupError
         The worker has no table.
     """
-    pattern, folder = context.parameters.get(_PARAMETER), context.data_dir or context.job_dir
-    advice = "set data.path in the site's policy, or FEDCORE_DATA"
+    pattern, folder = context.parameters.get(_PARAMETER), context.data_dir or (context.job_dir if context.dataset is None else None)
+    advice = "set the dataset's path in the site's policy, or FEDCORE_DATA"
     if pattern is None:
         if context.data_dir is None:
             raise TaskSetupError(f"the worker has no table: {advice}, or the task parameter table")

@@ -18,6 +18,7 @@
 `DeclinedError`         raised by such a method to refuse a request
 `Weights`               numpy arrays by name
 `Context`               argument of the entrypoint: index of the worker, number of workers, parameters, data, state
+`DatasetRules`          part of the context: the columns and thresholds that a site has set for its data
 `Work`                  argument of ``train``: epochs, seed, round, progress
 `Trained`               result of ``train``
 `Evaluated`             result of ``evaluate``
@@ -58,6 +59,7 @@ from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import (
     Context,
+    DatasetRules,
     Evaluated,
     Evaluates,
     EvaluatesRecords,
@@ -77,6 +79,7 @@ from fedcore.tasks.task import (
 __all__ = [
     "Batches",
     "Context",
+    "DatasetRules",
     "DeclinedError",
     "Evaluated",
     "Evaluates",

@@ -15,13 +15,14 @@ from fedcore.tables.statistics.question import read_question
 from fedcore.tables.statistics.releases import Release, ReleaseLog
 from fedcore.tables.statistics.summary import summarize
 from fedcore.tables.statistics.sums import to_sums
+from fedcore.tasks.disclosure import Disclosure, discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.methods import client_method
 
 if TYPE_CHECKING:
-    from fedcore.tables.statistics.question import Question
-    from fedcore.tables.statistics.summary import Summary
+    from collections.abc import Mapping
+
     from fedcore.tasks.task import Context, Weights, Work
 
 __all__ = ["task"]
@@ -30,9 +31,18 @@ __all__ = ["task"]
 class Statistics:
     """The statistics task of one site, which holds only the summary that the site has released."""
 
-    def __init__(self, question: Question, summary: Summary) -> None:
-        self._question = question
-        self._summary = summary
+    def __init__(self, context: Context) -> None:
+        question, rules = read_question(context.parameters), context.dataset
+        if rules is None:
+            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/statistics.md")
+        _disclosure(context.parameters).enforce(rules)
+        if context.data_dir is None:
+            raise TaskSetupError("the worker has no data: set the dataset's path to a .csv or .parquet file, or to a folder of them")
+        releases, table = ReleaseLog.of(rules), read_table(context.data_dir)
+        if not set(rules.columns or question) & set(table.columns):
+            raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must have the column names")
+        self._question, self._summary = question, summarize(table, rules.person, rules.min_count, question)
+        releases.wait_for(Release.of(context.data_dir, table, rules, question, self._summary), context.log)
 
     def samples(self) -> int:
         """Return the number of people, or 1 if there are too few to reveal it."""
@@ -45,6 +55,11 @@ class Statistics:
         return to_sums(self._question, self._summary, weights)
 
 
+def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
+    return Disclosure("aggregate", tuple(read_question(parameters)), needs_masks=True)
+
+
+@discloses(_disclosure)
 @checked_by(lambda context: read_question(context.parameters))
 def task(context: Context) -> Statistics:
     """Create the task for the table in `Context.data_dir`. If the release needs approval, wait for it.
@@ -52,7 +67,7 @@ def task(context: Context) -> Statistics:
     Parameters
     ----------
     context : Context
-        The site's table, its policy for statistics, and the job's parameter ``columns``.
+        The site's table, the rules of its dataset, and the job's parameter ``columns``.
 
     Returns
     -------
@@ -64,23 +79,8 @@ def task(context: Context) -> Statistics:
     InvalidParameterError
         The job's parameter ``columns`` is invalid.
     TaskSetupError
-        The site has no policy for statistics, no data or no site directory, or its policy does not list a column.
+        The site has no policy, no data or no site directory, or the rules of its dataset do not allow the question.
     ValueError
         The table cannot be read, or does not match the policy.
     """
-    question, policy = read_question(context.parameters), context.statistics
-    if policy is None:
-        raise TaskSetupError("the worker needs a --policy whose entry for this job has statistics; see docs/statistics.md")
-    if unlisted := [name for name in question if name not in policy.columns]:
-        raise TaskSetupError("the site's policy does not list all columns", ", ".join(unlisted))
-    if context.data_dir is None:
-        raise TaskSetupError("the worker has no data: set data.path in the policy to a .csv or .parquet file, or to a folder of them")
-    if context.site_dir is None:
-        raise TaskSetupError("the worker needs --site-dir, a directory that remembers the site's releases across all jobs")
-    table = read_table(context.data_dir)
-    if not set(policy.columns) & set(table.columns):
-        raise ValueError(f"{context.data_dir} has none of the columns in the policy; its first line must have the column names")
-    summary = summarize(table, policy.person, policy.min_count, question)
-    release = Release.of(context.data_dir, table, policy, question, summary)
-    ReleaseLog(context.site_dir).wait_for(release, context.log)
-    return Statistics(question, summary)
+    return Statistics(context)

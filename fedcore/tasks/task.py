@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeAlias
 from numpy.typing import ArrayLike, NDArray
 
 from fedcore.metrics.statistic import Statistic
+from fedcore.protocol.disclosure import Level  # noqa: TC001 - as above
 from fedcore.tasks.private_steps import PrivateSteps  # noqa: TC001 - as above
 
 Weights: TypeAlias = dict[str, NDArray[Any]]
@@ -235,25 +236,34 @@ def temporary_state_dir() -> Path:
 
 
 @dataclass(frozen=True, slots=True)
-class StatisticsPolicy:
-    """What a site reveals about its table."""
+class DatasetRules:
+    """The rules that a site has set for the dataset of a job. Built-in analyses enforce them; other tasks should follow them.
 
-    columns: tuple[str, ...]
-    """Columns that may be described."""
-    person: str | None
-    """Column that identifies a person, or None if each row is a different person."""
-    min_count: int
-    """Statistics of fewer people are suppressed."""
+    Attributes
+    ----------
+    person : str or None
+        Column that identifies a person. Thresholds count its distinct values, and it is never sent. None if each row is one person.
+    columns : tuple of str, or None
+        Columns that may be used. None allows all but ``person``.
+    disclosure : {"noisy", "aggregate", "detailed"}
+        The level at which the site has admitted this job.
+    min_count : int
+        Minimum number of people behind a statistic.
+    min_category_count : int
+        Minimum number of people in each category of a regression. This default and the next are those of DataSHIELD.
+    max_parameter_ratio : float
+        Maximum number of parameters of a regression per person.
+    releases : Path or None
+        Folder that records what all jobs have released about the dataset. None if the worker has no ``--site-dir``.
+    """
 
-
-@dataclass(frozen=True, slots=True)
-class RegressionLimits:
-    """The thresholds below which a site declines a regression. The defaults are those of DataSHIELD."""
-
+    person: str | None = None
+    columns: tuple[str, ...] | None = None
+    disclosure: Level = "aggregate"
+    min_count: int = 10
     min_category_count: int = 3
-    """Minimum number of rows in each category that the site has."""
     max_parameter_ratio: float = 0.33
-    """Maximum number of parameters per complete row."""
+    releases: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,14 +281,12 @@ class Context:
     parameters : mapping of str to str
         ``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them.
     data_dir : Path or None
-        Folder or file with the dataset, from ``FEDCORE_DATA`` or ``data.path`` in a site's policy.
+        Folder or file with the dataset, from the site's policy or ``FEDCORE_DATA``.
     state_dir : Path
         This worker's private folder, readable only by its user. It survives restarts, for example to keep optimizers and scalers. A
         `Context` created without it, as in tests, gets a temporary folder.
-    site_dir : Path or None
-        Folder that all jobs of a site share, from ``fedcore site run`` or ``--site-dir``.
-    statistics : StatisticsPolicy or None
-        What the site's policy lets `fedcore.tasks.statistics` reveal; None if it allows no statistics.
+    dataset : DatasetRules or None
+        The site's rules for this data; None if the worker has no policy.
     log : callable (str) -> None
         Writes one line to the worker's log.
     private : bool, default False
@@ -289,8 +297,6 @@ class Context:
         each call, so read it there instead of keeping its arrays. What the entrypoint puts into it is the state before the first round.
     job_dir : Path or None
         Folder of the job file, if it is on this machine, as with ``fedcore run``.
-    regression : RegressionLimits or None
-        The thresholds of the site's policy for `fedcore.models.regression`; None if the worker has no policy.
     planned_epochs : float or None
         For a script: the job's rounds times its maximum number of epochs per round, when this worker registered.
     is_baseline : bool, default False
@@ -304,13 +310,11 @@ class Context:
     parameters: Mapping[str, str] = field(default_factory=dict)
     data_dir: Path | None = None
     state_dir: Path = field(default_factory=temporary_state_dir)
-    site_dir: Path | None = None
-    statistics: StatisticsPolicy | None = None
+    dataset: DatasetRules | None = None
     log: Callable[[str], None] = print
     private: bool = False
     state: Weights = field(default_factory=dict)
     job_dir: Path | None = None
-    regression: RegressionLimits | None = field(default=None, kw_only=True)
     planned_epochs: float | None = field(default=None, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
+    from fedcore.sites.gate.gate import Gate
     from fedcore.tasks.task import Context, Task
     from fedcore.worker.heartbeat import HeartbeatThread
 
@@ -109,26 +110,26 @@ def assemble(
     trainer: Callable[[Context], Task] | Devices,
     welcome: Welcome,
     options: WorkerOptions,
-    rounded: Callable[[int], int],
+    gate: Gate,
     heartbeat: HeartbeatThread,
     stopping: Event,
-    code: str = "",
 ) -> tuple[Client | SimulatedClients, Protection, BaselineTrainer | None]:
     """Return the worker's client or simulated clients, the protocol that protects their updates, and the baseline trainer, if any.
 
-    ``trainer`` is an entrypoint, or a relay's devices. ``code`` is the checksum of its project, if a policy has checked it.
+    ``trainer`` is an entrypoint, or a relay's devices.
     """
-    pipeline = Pipeline.of_job(welcome, options.clip_norm, rounded)
+    pipeline = Pipeline.of_job(welcome, options.clip_norm, gate.weight)
     if callable(trainer) and welcome.client_sums is not None:
         clients = SimulatedClients(trainer, welcome, options, pipeline, welcome.client_sums)
         return clients, Protection(), BaselineTrainer(trainer, welcome, options, clients.evaluate_each) if welcome.baselines else None
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
         keep_contract(state_dir, welcome, has_demands=options.has_demands)
-    protection = Protection() if welcome.masking is None else SecureAggregationClient(options, welcome, state_dir, code)
+    protection = Protection() if welcome.masking is None else SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
+    gate.open(protection)
     pipeline = replace(pipeline, codec=protection.codec or pipeline.codec)
     if callable(trainer):
-        client = Client.of_runner(runner_class(welcome)(trainer, welcome, options, state_dir, pipeline.rounded), pipeline, state_dir)
+        client = Client.of_runner(runner_class(welcome)(trainer, welcome, options, state_dir, gate.rounded), pipeline, state_dir)
 
         def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
             return {welcome.index: client.evaluate(order, file.copy())}

@@ -1,4 +1,4 @@
-"""The worker's session with the coordinator: every call it makes, with retries.
+"""The worker's session with the coordinator: every call it makes, with retries. Each message passes the gate first.
 
 A request that fails temporarily is retried with jittered exponential backoff until the coordinator has not responded for
 `WorkerOptions.unreachable_seconds`. An error that a retry does not fix is raised as `WorkerExitError`. After a restart the coordinator does
@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from pydantic import ValidationError
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_random_exponential
@@ -21,7 +21,7 @@ from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
-from fedcore.client.transport.errors import HttpStatusError, TransientError, UploadBlockedError
+from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError, UploadBlockedError
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
@@ -56,11 +56,15 @@ from fedcore.worker.errors import ModelGoneError, SessionLostError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
+    from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
+    from fedcore.sites.gate.gate import Gate
     from fedcore.worker.readiness import ReadinessFile
 
 
+Transport: TypeAlias = HttpClient
 T = TypeVar("T")
 Reply = TypeVar("Reply", bound=Message)
 
@@ -81,8 +85,8 @@ class Session:
     ----------
     options : WorkerOptions
         The worker's identity, and how long to retry.
-    client : HttpClient
-        Sends the requests.
+    gate : Gate
+        Clears each message.
     stopping : threading.Event
         When it is set, calls are no longer retried.
     ready : ReadinessFile
@@ -91,20 +95,24 @@ class Session:
         Notified of registrations and requests, for metrics.
     instance : str, optional
         See `Hello.instance`. By default, a random one.
+    client : Transport, optional
+        Sends the requests. By default, HTTP to ``options.coordinator``.
     """
 
     def __init__(
         self,
         options: WorkerOptions,
-        client: HttpClient,
+        gate: Gate,
         stopping: threading.Event,
         ready: ReadinessFile,
         observer: Observer | None = None,
         instance: str = "",
+        client: Transport | None = None,
     ) -> None:
         self._observer = observer or Observer()
         self._options = options
-        self._client = client
+        self._gate = gate
+        self._client = client or HttpClient(options.coordinator, options.ca_file, self._observer)
         self._stopping = stopping
         self._ready = ready
         self._instance = instance or uuid.uuid4().hex
@@ -142,6 +150,13 @@ class Session:
         return self.welcome.session
 
     # -- calls, in the order in which a worker makes them ----------------------------------------------------------------------------------
+
+    def load_certificates(self) -> None:
+        """Load the trusted certificates, so that a wrong ``--ca-file`` is found before anything is sent."""
+        try:
+            self._client.load_certificates()
+        except CaFileError as error:
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
 
     def register(self, abilities: Abilities, stalled: str = "") -> Welcome:
         """Register, or register again with other abilities. For ``stalled``, see `Hello.stalled`."""
@@ -195,14 +210,25 @@ class Session:
 
     def heartbeat(self, round_number: int, done: float, *, wait: bool) -> HeartbeatReply:
         """Report progress in a round. With ``wait``, return when the round is over or after a heartbeat interval."""
-        wait_seconds = self._poll_seconds() if wait else 0.0
+        wait_seconds, done = self._poll_seconds() if wait else 0.0, self._gate.clear_progress(done)
         return self._call(HeartbeatReply, "fedcore.heartbeat", round_number, done, wait_seconds, wait_seconds=wait_seconds)
 
     def ping(self) -> None:
         """Show that the worker is alive, outside of any round."""
         self._call(Message, "fedcore.status")
 
-    def upload(self, round_number: int, base_id: str, body: memoryview, report: UpdateReport, compression: str = "") -> UploadReply:
+    def send(self, order: TaskOrder, answer: Contribution, busy: AbstractContextManager[object]) -> tuple[SubmitReply, float]:
+        """Send the answer to an order. Return the reply and the seconds of the upload, during which ``busy`` sends heartbeats."""
+        began, body = time.monotonic(), answer.body
+        with busy:
+            report = self._gate.clear_report(order, answer)
+            uploaded = None if body is None else self._upload(order.round, report.base, body, report, answer.compression)
+        seconds = max(time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0)
+        if uploaded is None or uploaded.upload:
+            return self._submit(order.round, report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload})), seconds
+        return SubmitReply(result=uploaded.result or Result.REJECTED, reason=uploaded.reason), seconds
+
+    def _upload(self, round_number: int, base_id: str, body: memoryview, report: UpdateReport, compression: str) -> UploadReply:
         """Upload the weights of an update with their report. If the reply has an ``upload`` id, the report has to be submitted as well."""
         welcome, header = self.welcome, report.to_header()
         session, limit = welcome.session, self._body_limit if welcome.resumable_uploads else None
@@ -230,7 +256,7 @@ class Session:
         self._keep_next(session, reply)
         return reply
 
-    def submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
+    def _submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
         """Report an uploaded update, the result of an evaluation, or the answer to a step of secure aggregation."""
         session = self.id
         reply = self._call(SubmitReply, "fedcore.submit", round_number, {**report.to_wire(), "next": self._next_request().to_wire()})
@@ -248,7 +274,7 @@ class Session:
         if reply.weights:
             self._observer.transferred("received", len(reply.weights))
 
-    def leave(self, reason: str) -> None:
+    def leave(self, status: ExitStatus) -> None:
         """Tell the coordinator that this worker leaves the job.
 
         Only one short attempt is made; if it fails, the coordinator notices a little later.
@@ -257,7 +283,7 @@ class Session:
             return
         self._observer.disconnected()
         try:
-            self._client.call("fedcore.leave", (self.id, reason), answer_seconds=_LEAVE_SECONDS)
+            self._client.call("fedcore.leave", (self.id, self._gate.clear_exit(status)), answer_seconds=_LEAVE_SECONDS)
         except (TransientError, HttpStatusError, RpcFaultError) as error:
             log_event("leave_unheard", error=str(error))
 
@@ -265,14 +291,18 @@ class Session:
         """Close this thread's connection."""
         self._client.disconnect()
 
-    def close(self, reason: str) -> None:
+    def interrupt(self) -> None:
+        """Cancel the wait for a task."""
+        self._client.interrupt()
+
+    def close(self, reason: str = "closed") -> None:
         """Cancel the requests of all threads, and refuse further ones with this reason."""
         self._client.close(reason)
 
     # -- registration ----------------------------------------------------------------------------------------------------------------------
 
     def _register(self, stalled: str = "") -> Welcome:
-        hello = self._hello().model_copy(update={"stalled": stalled or None})
+        hello = self._gate.clear_hello(self._hello().model_copy(update={"stalled": stalled or None}))
 
         def attempt() -> Welcome:
             proof = {"token": prove_site(self._options, self._client)} if self._options.site else {}

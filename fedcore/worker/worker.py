@@ -3,33 +3,31 @@
 from __future__ import annotations
 
 import random
-import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
 from fedcore._util.process.log import log_event, log_failure
+from fedcore.aggregation.codecs.codec import SealedUpdate
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
+from fedcore.client.exit_status import ExitReason, ExitStatus, after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
-from fedcore.client.transport.errors import CaFileError
-from fedcore.client.transport.http import HttpClient
 from fedcore.client.transport.observer import Observer
-from fedcore.protocol.messages import BUDGET_SPENT, TaskKind, TaskOrder, UpdateReport
+from fedcore.protocol.messages import TaskKind, TaskOrder, UpdateReport
 from fedcore.protocol.reasons import Result
-from fedcore.protocol.strategy import DECLINED
-from fedcore.sites.policy import REFUSED, PolicyGuard
+from fedcore.sites.gate.gate import make_gate
 from fedcore.tasks.errors import describe_error
 from fedcore.worker.assembly import assemble, check_welcome, options_in_effect, refuse_conflicts
 from fedcore.worker.diagnosis import diagnose
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 from fedcore.worker.heartbeat import HeartbeatThread
-from fedcore.worker.session import Session
+from fedcore.worker.session import Session, Transport
 from fedcore.worker.stalls import StallTimer
 from fedcore.worker.versions import Versions
 
@@ -85,7 +83,7 @@ class WorkerLoop:
         Counts what the worker does.
     devices : Devices, optional
         For a relay: its devices, which do the training.
-    transport : HttpClient, optional
+    transport : Transport, optional
         Sends the requests. By default, HTTP to ``options.coordinator``.
     heartbeat : callable (Session) -> HeartbeatThread
         Creates the sender of heartbeats.
@@ -101,7 +99,7 @@ class WorkerLoop:
         observer: Observer | None = None,
         devices: Devices | None = None,
         *,
-        transport: HttpClient | None = None,
+        transport: Transport | None = None,
         heartbeat: Callable[[Session], HeartbeatThread] = HeartbeatThread,
         timer: StallTimer | None = None,
     ) -> None:
@@ -116,8 +114,8 @@ class WorkerLoop:
         self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
-        self._transport = transport or HttpClient(options.coordinator, options.ca_file, self._observer)
-        self._session = Session(options, self._transport, signals.stopping, ready, self._observer, self._timer.instance)
+        self._gate = make_gate(options, relay=devices is not None)
+        self._session = Session(options, self._gate, signals.stopping, ready, self._observer, self._timer.instance, transport)
         self._versions = Versions(self._session)
         self._heartbeat = heartbeat(self._session)
         self._protection = Protection()
@@ -128,7 +126,7 @@ class WorkerLoop:
         self._model: WeightsFile | None = None
         """The last download, whose memory is reused for the next one."""
         signals.on_stop(self._heartbeat.stop_work)
-        signals.on_stop(self._transport.interrupt)
+        signals.on_stop(self._session.interrupt)
 
     def run(self) -> ExitStatus:
         """Work until the job has ended, an error occurs or a signal arrives; return why."""
@@ -141,10 +139,9 @@ class WorkerLoop:
             crashed = ExitStatus(ExitReason.CRASHED, describe_error(error), detail=str(error))
             status = diagnose(crashed, error, self._applied, loading=not self._loaded)
         if status.reason in _LEAVES_JOB:
-            message = status.fixed_message if self._options.has_demands else status.message
-            self._session.leave("left" if status.reason is ExitReason.LEFT else f"{status.reason}: {message}")
+            self._session.leave(status)
         self._stopping.set()
-        self._transport.close()
+        self._session.close()
         self._heartbeat.close()
         if self._devices is not None:
             self._devices.close(status)
@@ -152,7 +149,7 @@ class WorkerLoop:
 
     def leave(self) -> None:
         """Tell the coordinator that the worker is leaving. Use this if the process must exit before `run` has returned."""
-        self._session.leave("drain overdue")
+        self._session.leave(ExitStatus(ExitReason.LEFT, "drain overdue"))
 
     def _work(self) -> NoReturn:
         client = self._register()
@@ -163,8 +160,7 @@ class WorkerLoop:
                 self._session.renew(error.session)
                 continue
             try:
-                self._policy.check_run(self._session.welcome, relay=self._devices is not None)
-                self._policy.check_order(order)
+                self._gate.check_run(self._session.welcome)
                 if order.kind is TaskKind.TRAIN and client.abilities != self._announced:
                     self._announce(client)  # the relay's devices have changed; the task will be sent again
                 else:
@@ -180,25 +176,17 @@ class WorkerLoop:
 
     def _register(self) -> Client | SimulatedClients:
         """Register and create the task. Mistakes in the options are found before anything is sent."""
-        try:
-            self._transport.load_certificates()
-        except CaFileError as error:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
-        policy = self._policy = PolicyGuard(self._options)
-        policy.record_outputs()
+        self._session.load_certificates()
+        self._gate.check_code()
         trainer = self._devices or import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
-        stalled = self._timer.stalled and ("its task made no progress for too long" if self._options.has_demands else self._timer.stalled)
-        welcome = self._session.register(Abilities(), stalled)
-        policy.check_job(welcome)
-        options = self._applied = policy.options(self._options)
+        welcome = self._session.register(Abilities(), self._timer.stalled)
+        options = self._applied = self._gate.admit_job(welcome)
         check_welcome(welcome, options)
         self._in_effect = options_in_effect(welcome, options, self._devices)
         refuse_conflicts(self._in_effect)
         with self._heartbeat.activity(None):
-            client, self._protection, self._baselines = assemble(
-                trainer, welcome, options, policy.rounded, self._heartbeat, self._stopping, policy.code_sha256
-            )
+            client, self._protection, self._baselines = assemble(trainer, welcome, options, self._gate, self._heartbeat, self._stopping)
         self._loaded = True
         self._announce(client)
         return client
@@ -206,7 +194,7 @@ class WorkerLoop:
     def _announce(self, client: Client | SimulatedClients) -> None:
         """Register again, now with the client's sample counts and task kinds."""
         self._announced = client.abilities
-        abilities = self._policy.limit_abilities(self._announced)
+        abilities = self._gate.limit_abilities(self._announced)
         welcome = self._session.register(replace(abilities, tasks=abilities.tasks | self._protection.kinds))
         log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=self._announced.samples)
 
@@ -250,16 +238,24 @@ class WorkerLoop:
         """Let the client carry out an order. Return None if the result is no longer needed."""
         with self._heartbeat.activity(order.round) as activity:
             model = self._download(order)
+            request = self._read_request(model) if model is not None and order.kind is TaskKind.TRAIN else None
+            order, stored = self._gate.admit(order, None if model is None else model.body, request)
+            if stored is not None:
+                return self._restore(order, stored, model, request)
             order = self._protection.begin(order, None if model is None else model.body)
             if model is None:
                 contribution: Contribution | None = client.initialize(order)
             elif order.kind is TaskKind.TRAIN:
-                contribution = None if activity.superseded.is_set() else self._train(order, client, model, activity)
+                contribution = None if activity.superseded.is_set() else self._train(order, client, model, request, activity)
             elif order.kind is TaskKind.EVALUATE:
                 with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
                     contribution = Contribution(client.evaluate(order, model))
             else:
                 contribution = self._finish(order, client, model, activity)
+            if contribution is not None and (order.kind is TaskKind.FINISH or not activity.superseded.is_set()):
+                contribution = self._gate.settle(order, contribution)
+                if order.kind is TaskKind.FINISH:
+                    self._finished = _Answered(order, contribution)
         if self._stopping.is_set():
             return None
         if contribution is not None and not activity.superseded.is_set():
@@ -269,6 +265,19 @@ class WorkerLoop:
             self._observer.task_ended("superseded", epochs=activity.done * _epochs(order))
         self._session.heartbeat(order.round, activity.done, wait=False)
         return None
+
+    def _restore(self, order: TaskOrder, stored: Contribution, model: WeightsFile | None, request: RequestFile | None) -> Contribution:
+        """Return an answer that the gate has stored, ready to be sent again."""
+        log_event("resubmit", round=order.round)
+        if model is not None:
+            self._protection.begin(order, model.body)
+        if model is None or stored.weights is None or self._protection.codec is None:
+            return stored
+        base = model if request is None else request.blank_reply()
+        update = Update(ModelBytes(base.layout, stored.weights), ModelBytes(base.layout, base.body), stored.report.samples)
+        sealed = self._protection.codec.encode(update)
+        assert isinstance(sealed, SealedUpdate), "it has passed the same checks before"
+        return replace(stored, sealed=sealed)
 
     def _finish(self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, activity: Activity) -> Contribution | None:
         if order.baseline is None or self._baselines is None:
@@ -280,8 +289,7 @@ class WorkerLoop:
             finished = client.finish(order, model.copy())
             with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
                 report = self._baselines.compare(order, finished, start, federated, activity)
-        self._finished = None if report is None else _Answered(order, Contribution(report))
-        return None if self._finished is None else self._finished.contribution
+        return None if report is None else Contribution(report)
 
     def _download(self, order: TaskOrder) -> WeightsFile | None:
         """Download the global model of an order. The previous model's memory is reused, unless the task still refers to it."""
@@ -293,10 +301,10 @@ class WorkerLoop:
         self._model = None if order.base is None else WeightsFile(self._versions.fetch(order.base, buffer))
         return self._model
 
-    def _read_request(self, order: TaskOrder, model: WeightsFile) -> RequestFile | None:
+    def _read_request(self, model: WeightsFile) -> RequestFile | None:
         """Return the strategy's request in a downloaded file, or None for plain training.
 
-        The worker exits if the job's terms or the site's policy do not allow the request.
+        The worker exits if the job's terms do not allow the request.
         """
         welcome = self._session.welcome
         if welcome.methods is None:
@@ -309,12 +317,11 @@ class WorkerLoop:
             )
         if request is not None:
             refuse_conflicts([*self._in_effect, *request.options])
-        self._policy.check_reductions(["mean"] if request is None else request.call.reductions)
-        self._policy.check_call(method, order.round, model.body, None if request is None else request.reply_layout.data_bytes)
         return request
 
-    def _train(self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, activity: Activity) -> Contribution | None:
-        request = self._read_request(order, model)
+    def _train(
+        self, order: TaskOrder, client: Client | SimulatedClients, model: WeightsFile, request: RequestFile | None, activity: Activity
+    ) -> Contribution | None:
         action = "training" if request is None or request.call.method == "train" else f"{request.call.method}()"
         try:
             with self._timer.watching(action, order.stall_seconds, activity.superseded):
@@ -327,50 +334,20 @@ class WorkerLoop:
         if contribution is None or contribution.report.declined:
             return contribution
         report = contribution.report
-        if 0 < report.samples < self._policy.min_samples:  # too few of a relay's devices took part, for example
-            return Contribution(UpdateReport(base=report.base, declined=REFUSED))
         self._observer.task_ended("submitted", epochs=_epochs(order), seconds=report.seconds, loss=report.train_loss)
-        if request is not None and request.call.any_length and contribution.body is not None:
-            self._policy.check_reply(request.call.method, contribution.body.nbytes)
         return contribution
 
     def _send(self, order: TaskOrder, contribution: Contribution) -> None:
-        """Send an answer. Every update and report leaves the worker here, through the site's policy and the round's protection."""
-        began, report, body = time.monotonic(), contribution.report, contribution.body
-        if order.kind is TaskKind.SUM and body is None:  # keys, shares and signatures
-            self._session.submit(order.round, report)
+        """Send an answer, and log what became of an update."""
+        reply, upload_seconds = self._session.send(order, contribution, self._heartbeat.activity(None))
+        is_step = order.kind is TaskKind.SUM and contribution.body is None  # keys, shares and signatures
+        if is_step or order.kind in {TaskKind.EVALUATE, TaskKind.FINISH} or contribution.report.declined:
             return
-        is_update = order.kind not in {TaskKind.EVALUATE, TaskKind.FINISH} and not report.declined
-        where = {"round" if is_update else "declined_round" if order.kind is TaskKind.TRAIN else "version": order.round}
-        with self._heartbeat.activity(None):
-            report = _without_free_text(report) if self._options.has_demands else report
-            report = self._protection.withhold(self._policy.release(report, body, masked=self._protection.hides_metrics, **where))
-            uploaded = None if body is None else self._session.upload(order.round, report.base, body, report, contribution.compression)
-        upload_seconds = max(time.monotonic() - began - ((uploaded and uploaded.waited_seconds) or 0.0), 0.0)
-        if uploaded is None or uploaded.upload:
-            reply = self._session.submit(order.round, report.model_copy(update={"upload": "" if uploaded is None else uploaded.upload}))
-            result, reason = reply.result, reply.reason
-        else:
-            result, reason = uploaded.result or Result.REJECTED, uploaded.reason
-        if not is_update:
-            return
-        if result == Result.REJECTED:  # it would be rejected again, but a newly trained update may not be
+        if reply.result == Result.REJECTED:  # it would be rejected again, but a newly trained update may not be
             self._last = None
             self._protection.forget()
-        train_s, upload_s = round(report.seconds, 3), round(upload_seconds, 3)
-        log_event("update", round=order.round, result=result, reason=reason or None, train_s=train_s, upload_s=upload_s)
-
-
-def _without_free_text(report: UpdateReport) -> UpdateReport:
-    """Return a report whose free text is replaced by fixed phrases. The details of a failure stay in the worker's own log."""
-    if report.detail:
-        log_event("update_invalid", at="warning", reason=report.rejection, detail=report.detail)
-    declined = report.declined if report.declined in {"", BUDGET_SPENT, REFUSED} else str(PublicCause.FAILED)
-    if report.declined.startswith(DECLINED):
-        declined = f"{DECLINED}; the reason is in its own log"
-    return report.model_copy(
-        update={"declined": declined, "detail": "", "baseline_problem": report.baseline_problem and str(PublicCause.FAILED)}
-    )
+        train_s, upload_s = round(contribution.report.seconds, 3), round(upload_seconds, 3)
+        log_event("update", round=order.round, result=reply.result, reason=reply.reason or None, train_s=train_s, upload_s=upload_s)
 
 
 def _epochs(order: TaskOrder) -> float:

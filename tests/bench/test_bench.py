@@ -53,7 +53,8 @@ def test_a_study_survives_random_faults():
     if os.geteuid() != 0:
         leave_out("only root mounts file systems")
     found = bench("soak", "--rounds", 100, "--faults", 8, timeout=1800)
-    assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 3)
+    assert (found["completed"], found["models_checked"], found["models_wrong"], found["sites_with_final_model"]) == (True, 101, 0, 4)
+    assert found["further_approvals_needed"] == 0
 
 
 @pytest.mark.slow

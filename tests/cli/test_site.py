@@ -151,14 +151,32 @@ def test_a_folder_with_two_keys_needs_a_name(site):
     assert "has 2 files NAME.key" in said
 
 
-def test_a_site_is_warned_of_survival_counts_and_refuses_to_count_its_table_twice(site, tmp_path):
-    entrypoints = "fedcore.tasks.mnist:numpy_task", "fedcore.models.regression:task"
-    (tmp_path / "site.yaml").write_text(POLICY.replace(*entrypoints))
-    (tmp_path / "job.yaml").write_text(JOB.replace(*entrypoints))
-    assert "warning" not in site("check", "job.yaml")[1]
-    (tmp_path / "job.yaml").write_text(JOB.replace(*entrypoints).replace('task"', 'task", parameters: {binWidth: "7"}'))
-    assert "warning      survival curves reveal" in site("check", "job.yaml")[1]
+TREES = {"target": "ill", "objective": "binary", "features": "age"}
+CURVES = {"model": "kaplan-meier", "formula": "Surv(age, ill) ~ 1", "binWidth": "7", "maxTime": "70"}
+
+
+@pytest.mark.parametrize(
+    ("entrypoint", "parameters", "warning"),
+    [
+        ("fedcore.models.regression:task", {"model": "logistic", "formula": "ill ~ age"}, ""),
+        ("fedcore.models.regression:task", CURVES, "survival curves reveal"),
+        ("fedcore.models.boosting:BoostingTask", TREES, "boosting reveals"),
+        ("fedcore.models.boosting.task:BoostingTask", TREES, "boosting reveals"),
+        ("fedcore.models.boosting:task.BoostingTask", TREES, "boosting reveals"),
+    ],
+)
+def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(site, tmp_path, entrypoint, parameters, warning):
+    job, policy, task = yaml.safe_load(JOB), yaml.safe_load(POLICY), {"entrypoint": entrypoint, "parameters": parameters}
+    job["spec"]["task"] = task | {"disclosure": "aggregate"}
+    policy["jobs"][0] |= task
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
+    (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy))
+    assert ("is detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]) == bool(warning)
+    (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy | {"datasets": {"stays": {"allow": "detailed"}}}))
+    code, said = site("check", "job.yaml")
+    assert (code, f"warning      {warning}" in said) == (0, bool(warning))
+    assert f"disclosure   {'detailed' if warning else 'aggregate'} (built-in analysis)" in said
     offer = Offer.of(load_job(tmp_path / "job.yaml").spec, None, uid="0", name="study", coordinator_key="")
-    rule = read_policy(tmp_path / "site.yaml").jobs[0]
-    for indexes in ((0,), (0, 1)):
-        assert ("more than once" in str(rule.check(offer.model_copy(update={"indexes": indexes}), ""))) == (len(indexes) > 1)
+    rules = read_policy(tmp_path / "site.yaml")
+    with pytest.raises(ValueError, match="would count more than once"):
+        rules.admit_offer(rules.jobs[0], offer.model_copy(update={"indexes": (0, 1)}))

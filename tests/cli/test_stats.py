@@ -11,8 +11,7 @@ from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from fedcore.tables.statistics.releases import Release, ReleaseLog
 from fedcore.tables.statistics.summary import summarize
-from fedcore.tasks import Schema
-from fedcore.tasks.task import StatisticsPolicy
+from fedcore.tasks import DatasetRules, Schema
 from support import warm
 from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator, until
 from support.limits import HANG_SECONDS
@@ -20,14 +19,15 @@ from tests.cluster.places import REPOSITORY
 
 JOB = (REPOSITORY / "examples/statistics.yaml").read_text()
 POLICY = """\
+datasets:
+  stays: {path: table.csv, person: patient, columns: [age, temperature, sex, admitted]}
 jobs:
   - name: statistics
     approval: none
     entrypoint: fedcore.tasks.statistics:task
     limits: {epochs: 1, rounds: 2}
-    data: {path: table.csv}
+    parameters: {columns: any}
     secureAggregation: required
-    statistics: {person: patient, columns: [age, temperature, sex, admitted]}
 """
 
 
@@ -86,12 +86,12 @@ def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_rel
     tables[1].write_csv(tmp_path / "site-1/table.csv", include_header=False, separator=";", null_value="-9")
     (tmp_path / "site-1/table.format.yaml").write_text(f"columns: {tables[1].columns}\nmissing: [-9]")
     earlier, question = tables[0].head(90), {"age": "number"}
-    policy = StatisticsPolicy(("age",), "patient", 10)
+    policy = DatasetRules("patient")
     release = Release.of(tmp_path / "old.csv", earlier, policy, question, summarize(earlier, "patient", 10, question))
-    ReleaseLog(tmp_path / "site-0/site").wait_for(release, print)
+    ReleaseLog(tmp_path / "site-0/site/releases/stays").wait_for(release, print)
 
     coordinator = job("study")
-    until(ReleaseLog(tmp_path / "site-0/site").pending)
+    until(ReleaseLog(tmp_path / "site-0/site/releases/stays").pending)
     until((tmp_path / "site-0/site/jobs.json").exists)
     assert "see fedcore site release" in fedcore("site", "jobs", "--state-dir", "site-0/site").output
     assert not coordinator.events("round_closed")
@@ -157,12 +157,10 @@ def test_a_file_without_statistics_is_refused(fedcore, tmp_path, name, content, 
     ("old", "new", "code", "message"),
     [
         ("", "", 0, "columns=age: number; temperature: number; "),
-        ("[age, ", "[", 1, "column age may not be described"),
+        ("[age, ", "[", 1, "column age is not among the dataset's columns"),
         ("age: number", "age: years", 1, "'age' needs a kind"),
-        ("methods: [sums]", "methods: [train]", 1, "statistics need a strategy with the methods [sums]"),
-        ("    statistics: {", "    # {", 1, "parameter columns is"),
-        ("person: patient, ", "", 2, "set either person"),
-        ("person: patient", "oneRowPerPerson: true", 0, "approved"),
+        ("parameters: {columns: any}", "", 1, "parameter columns is"),
+        ("age: number", "patient: number", 1, "column patient identifies a person"),
         ("[age, ", "[patient, age, ", 2, "patient identifies a person"),
     ],
 )

@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from fedcore.cli.validate import validate
+from fedcore.protocol.disclosure import MEANINGS
 from fedcore.spec.loading import load_job
 
+VALID = f"valid\n  Disclosure level: aggregate (declared by the author): {MEANINGS['aggregate']}.\n"
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -36,7 +38,7 @@ def check(text, *, name="job.yaml", **options):
 @pytest.mark.slow
 def test_a_valid_job(folder, capsys):
     assert check(JOB) == 0
-    assert capsys.readouterr() == ("job.yaml: valid\n", "")
+    assert capsys.readouterr() == (f"job.yaml: {VALID}", "")
 
 
 @pytest.mark.slow
@@ -101,7 +103,7 @@ def test_each_file_has_its_own_lines_whatever_is_wrong_with_others(folder, capsy
     Path("b.yaml").write_text(JOB.replace("rounds: 3", "rounds: 0"))
     assert validate([Path("none.yaml"), Path("b.yaml"), Path("a.yaml")], resolved=False) == 2
     out, err = capsys.readouterr()
-    assert out == "a.yaml: valid\n"
+    assert out == f"a.yaml: {VALID}"
     assert [line.split(": ")[0] for line in err.splitlines()] == ["none.yaml", "error", "b.yaml:5", "error"]
 
 
@@ -109,7 +111,7 @@ def test_each_file_has_its_own_lines_whatever_is_wrong_with_others(folder, capsy
 def test_resolved_prints_yaml_alone_with_the_origin_of_each_value(folder, capsys):
     assert check(JOB, resolved=True, overrides=[("spec.quorum.percent", "50")]) == 0
     out, err = capsys.readouterr()
-    assert err == "job.yaml: valid\n"
+    assert err == f"job.yaml: {VALID}"
     lines = [line.strip() for line in out.splitlines()]
     assert "replicas: 4  # job.yaml:8" in lines
     assert "epochs: 1.0  # default" in lines
@@ -175,3 +177,21 @@ def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
     assert capsys.readouterr().err.startswith(f"job.yaml:7: spec.task.initialWeights: there is no file {folder}/start.safetensors")
     Path("start.safetensors").write_bytes(b"")
     assert check(text) == 0
+
+
+@pytest.mark.parametrize(
+    ("fields", "level", "warning"),
+    [
+        ({"task.disclosure": "detailed", "aggregation.maxNorm": "1"}, "level: detailed (declared by the author)", None),
+        ({"privacy.epsilon": "3"}, "level: noisy", None),
+        ({"privacy.epsilon": "3", "workers.evaluators": "1"}, "only evaluate, the level is aggregate", None),
+        ({"security.secureAggregation.mode": "required", "aggregation.maxNorm": "1"}, "level: aggregate", "aggregation.maxNorm"),
+        ({"security.secureAggregation.mode": "required", "transport.maxChange": "1"}, "level: aggregate", "transport.maxChange"),
+    ],
+)
+def test_the_disclosure_level_and_the_limits_that_sites_refuse(folder, capsys, monkeypatch, fields, level, warning):
+    monkeypatch.setattr("fedcore.cli.validate.check_entrypoint", lambda *_, **__: None)  # it would start a process
+    assert check(JOB, overrides=[(f"spec.{name}", value) for name, value in fields.items()]) == 0
+    out, err = capsys.readouterr()
+    assert level in out
+    assert err.startswith(f"warning: sites refuse spec.{warning} ") if warning else not err

@@ -67,9 +67,11 @@ def write_data(folder, name):
 def write_policy(folder, gateway, data):
     """Write what a site allows: this job alone, and after somebody there has said yes."""
     hub = {"url": f"https://{FRONT}:{gateway.port}", "key": gateway.key}
-    rule = {"name": "digits", "entrypoint": "fedcore.tasks.mnist:task", "parameters": {"dataset": "full"}, "data": {"path": str(data)}}
+    rule = {"name": "digits", "entrypoint": "fedcore.tasks.mnist:task", "parameters": {"dataset": "full"}}
     job = {**rule, "limits": {"epochs": 1, "rounds": 10}}
-    (folder / "site.yaml").write_text(json.dumps({"hubs": [hub], "jobs": [job], "reveal": {"metrics": ["accuracy"]}}))
+    (folder / "site.yaml").write_text(
+        json.dumps({"hubs": [hub], "datasets": {"digits": {"path": str(data)}}, "jobs": [job], "reveal": {"metrics": ["accuracy"]}})
+    )
 
 
 def squid(gateway, address):

@@ -459,3 +459,13 @@ def test_each_step_names_the_member_that_it_is_waiting_for(bottle):
         job.work(1)
     steps = ["its encrypted shares", "its masked update", "its signature of the list of members", "its shares for unmasking the sum"]
     assert named == [("worker-1", reason) for reason in ["it is still training", *steps]]
+
+
+@pytest.mark.parametrize(("demanding", "bins"), [(None, None), (1, 32)])
+def test_without_sites_bins_are_coarse_only_if_a_member_demands_it(bottle, demanding, bins):
+    job, name = Masked(bottle, 3, 100), "statistics.roc_auc/2/auc"
+    for index in range(3):
+        job.bottle.task(index)
+        offer = job.members.offer(index, job.protocol.context)
+        job.answer(index, SumAnswer(offer=offer, metric_weights={name: 100}, coarse=index == demanding))
+    assert [job.bottle.task(index).sum.bins.get(name) for index in range(3)] == [bins] * 3

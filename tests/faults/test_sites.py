@@ -20,8 +20,8 @@ from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.local.ports import reserve
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from fedcore.protocol.auth.tokens import make_token
+from fedcore.sites.gate.hub import HubWatcher
 from fedcore.sites.policy import HubAddress
-from fedcore.sites.runner import SiteSettings, _HubWatcher
 from support import warm
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
@@ -185,10 +185,13 @@ def test_a_site_does_not_talk_to_another_coordinator(study):
 @pytest.mark.slow
 def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
     (tmp_path / "policy.yaml").write_text(POLICY.format(approval="once", epochs=0.5, metrics=""))
-    worker, _bank = study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study"), study.worker("bank", 1)
+    worker, _bank = (
+        study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study", "--state-dir", "state"),
+        study.worker("bank", 1),
+    )
     assert worker.wait(timeout=HANG_SECONDS) == 2
     assert "1 epochs in one round, at most 0.5 are allowed" in worker.stderr.read()
-    assert read_json_lines(tmp_path / "audit.jsonl")[-1]["event"] == "refused"
+    assert [line["event"] for line in read_json_lines(tmp_path / "audit.jsonl")[-2:]] == ["refused", "left"]
     assert "epochs" not in study.coordinator.events("worker_left")[0]["reason"]
 
 
@@ -196,11 +199,11 @@ def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
 def test_two_organisations_train_one_model_and_the_audit_log_names_the_weights_that_left(study, tmp_path):
     assert study.fedcore("site", "coordinator", "token.key").stdout.strip() == study.public
     (tmp_path / "policy.yaml").write_text(POLICY.format(approval="once", epochs=1, metrics=""))
-    workers = [study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study"), study.worker("bank", 1)]
+    workers = [study.worker("hospital", 0, "--policy", "policy.yaml", "--job", "study", "--state-dir", "state"), study.worker("bank", 1)]
     assert [worker.wait(timeout=HANG_SECONDS) for worker in workers] == [0, 0]
     assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert json.loads((tmp_path / "run/summary.json").read_text())["phase"] == "Succeeded"
-    sent = [line for line in read_json_lines(tmp_path / "audit.jsonl") if "sha256" in line]
+    sent = [line for line in read_json_lines(tmp_path / "audit.jsonl") if line["event"] == "sent" and "sha256" in line]
     assert {line["round"] for line in sent} >= {1, 2, 3}
     assert all("metrics" not in line["report"] for line in sent)
 
@@ -297,6 +300,39 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(stu
     assert (earlier.read_bytes(), final.read_bytes()) == (third_model, (tmp_path / "run/model.safetensors").read_bytes())
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("masked", [True, False])
+def test_a_sampled_job_asks_for_approval_only_at_its_start_when_continued_and_when_restored(study, tmp_path, masked):
+    names, job = ["hospital", "bank", "c", "d", "e", "f"], study.job.replace("replicas: 2", "replicas: 6")
+    for index in range(2, 6):
+        job += textwrap.indent(study.fedcore("site", "init", names[index]).stdout.replace('"0"', f'"{index}"'), 6 * " ")
+    job = (job.replace('mode: "off"', "") if masked else job).replace("percent: 100", "percent: 100, workersPerRound: 3")
+
+    def approve_until_the_end():
+        asked = {name: [] for name in names}
+
+        def has_ended():
+            for name in names:
+                if (offered := study.offered(name))["state"] == "waiting" and offered["why"] not in asked[name]:
+                    asked[name].append(offered["why"])
+                    study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
+            return study.coordinator.process.poll() is not None and all(study.offered(name)["state"] == "ended" for name in names)
+
+        until(has_ended)
+        assert study.coordinator.process.returncode == 0
+        return {tuple(why.partition(",")[0] for why in reasons) for reasons in asked.values()}
+
+    study.restart(job, resume=False)
+    for name in names:
+        study.site(name, "once")
+    assert approve_until_the_end() == {("nobody has approved it yet",)}
+    study.restart(job.replace("rounds: 3", "rounds: 5"))
+    assert approve_until_the_end() == {more := ("its terms differ from those that were approved",)}
+    (tmp_path / "run/versions/000005.json").write_text("{")
+    study.restart(job.replace("rounds: 3", "rounds: 6"))
+    assert approve_until_the_end() - {more} == {(*more, "the coordinator says that it has to repeat rounds")}
+
+
 @pytest.mark.smoke
 def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(study, tmp_path):
     third = study.fedcore("site", "init", "clinic").stdout.replace('"0"', '"2"')
@@ -318,7 +354,12 @@ def test_three_sites_mask_their_updates_among_the_partners_that_were_approved(st
     assert log.read_text().count("code_differs workers=2 ") == 1
     assert {(one["bytes"], one["train_loss"]) for one in study.coordinator.events("update")} == {(10 * 40, None)}
     assert [one["train_loss"] for one in study.coordinator.events("round_closed")] == pytest.approx([1, 1 / 2, 1 / 3])
-    assert {line["report"]["train_loss"] for line in audit(tmp_path, "sent") if line.get("round")} == {1, 1 / 2, 1 / 3}
+    assert {line["report"]["train_loss"] for line in audit(tmp_path, "answered") if line["kind"] == "train"} == {1, 1 / 2, 1 / 3}
+    assert not any("train_loss" in line["report"] for line in audit(tmp_path, "sent"))
+    summed = audit(tmp_path, "summed")
+    assert [(line["round"], line["members"]) for line in summed if "members" in line] == [(number, [0, 1, 2]) for number in (1, 2, 3)]
+    assert {tuple(members) for line in summed for members in line.get("metrics", {}).values()} == {(0, 1, 2)}
+    assert audit(tmp_path, "registered")[-1]["samples"] == audit(tmp_path, "sent")[-1]["report"]["samples"] > 0
 
 
 @pytest.mark.long
@@ -486,7 +527,7 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tm
 def test_a_site_tells_a_coordinator_behind_a_hub_why_it_stays_away(study, tmp_path):
     (started,) = study.coordinator.events("run_started")
     hub = HubAddress(url=study.coordinator.url, key=study.public)
-    watcher = _HubWatcher(hub, SiteSettings(tmp_path / "bank.key", tmp_path, tmp_path))
+    watcher = HubWatcher(hub, tmp_path / "bank.key", None)
     (offer,) = watcher._ask()
     for refused in ({started["run_id"]: "its disk is full", "another": "secret"}, {}):
         watcher.refused = refused

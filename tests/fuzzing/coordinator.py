@@ -11,7 +11,7 @@ import os
 import random
 import tempfile
 from collections import defaultdict
-from contextlib import redirect_stderr, suppress
+from contextlib import contextmanager, redirect_stderr, suppress
 from copy import deepcopy
 from functools import reduce
 from operator import getitem
@@ -102,7 +102,8 @@ class FuzzingCoordinator:
         count = generator.choice([3, 3, 4, 4, 4, 5])
         (folder / "roster.json").write_text(json.dumps({str(index): public_text(site_key(index)) for index in range(count)}))
         members = generator.choice(["all", "quorum", "quorum"])
-        self.sites = [Site(index, self, folder, members=members) for index in range(count)]
+        options = {"entrypoint": "tests.fuzzing.task:SecretTask", "secure_aggregation": True, "members": members}
+        self.sites = [Site(index, self, folder, **options) for index in range(count)]
         self.sites[0].habit = generator.choice([*[None, "drifts"] * 9, "outlier", "raises"])
         self.seen = Observations(self.sites)
         self._rates = {kind: _RATES[kind] for kind in generator.sample(sorted(_RATES), generator.randint(0, 4))}
@@ -268,14 +269,21 @@ def _read_roster(path):
     return {int(index): key for index, key in json.loads(path.read_bytes()).items()}
 
 
-def play(seed):
-    """Play the history of a seed, and return the `Observations`."""
+@contextmanager
+def fast_folder():
+    """Yield a temporary folder for the sites' files, which need not reach a disk."""
     with (
         tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
         patch.object(os, "fsync", lambda _descriptor: None),
         patch.object(roster, "read_roster", _read_roster),
     ):
-        return FuzzingCoordinator(seed, Path(folder)).play()
+        yield Path(folder)
+
+
+def play(seed):
+    """Play the history of a seed, and return the `Observations`."""
+    with fast_folder() as folder:
+        return FuzzingCoordinator(seed, folder).play()
 
 
 def play_quietly(seed):

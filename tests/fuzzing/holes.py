@@ -1,9 +1,10 @@
-"""Measure how much the fuzzing coordinator detects: ``python -m tests.fuzzing.holes`` opens former holes again, one at a time.
+"""Measure how much the two fuzzers detect: ``python -m tests.fuzzing.holes [NAME...]`` opens former holes again, one at a time.
 
 Where the code around a hole has changed, the hole is opened in the form that it would take today.
 """
 
 import sys
+from typing import NamedTuple
 
 from tests.support.mutations import report, run_mutated
 
@@ -27,7 +28,7 @@ HOLES = {
     ],
     "a rejection quotes a value": [
         ("privacy/secure_aggregation/encoding.py", "has a value that changes by more", "changes by {largest}, which is more"),
-        ("worker/worker.py", '"declined": declined, "detail": ""', '"declined": declined'),
+        ("sites/gate/allowlist.py", '"declined": declined, "detail": ""', '"declined": declined'),
     ],
     "a model is reused without one site": [("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")],
     "a model is reused with other epochs for one site": [(_CLIENT, "self._history.epochs(self._model_sha256) or ", "")],
@@ -42,10 +43,84 @@ for seed in {HISTORIES}:
 """
 
 
-def find(hole):
-    """Return the first leak that the fuzzing coordinator finds with this hole, or an empty string."""
-    return run_mutated(HOLES[hole], _FIRST_LEAK).strip()
+class PolicyHole(NamedTuple):
+    """A hole that the test of non-interference must find in this kind of job, with a problem that matches this pattern."""
+
+    kind: str
+    problem: str
+    replacements: list
+
+
+_GATE, _POLICY = "sites/gate/gate.py", "sites/policy.py"
+_REPETITION = "if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):"
+POLICY_HOLES = {
+    "all members are only those of the sample": PolicyHole(
+        "task",
+        "updates has too few members.*with sampling",
+        [("protocol/groups.py", "if per_round is not None and per_round < workers:", "if False:")],
+    ),
+    "metrics ignore members: all": PolicyHole(
+        "task",
+        "a metric has too few members",
+        [
+            (
+                "privacy/secure_aggregation/member.py",
+                "if self._trust.all_members else",
+                "if self._trust.all_members and what == UPDATES else",
+            )
+        ],
+    ),
+    "a round is repeated with other models": PolicyHole(
+        "task", "a second training", [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.EVALUATE"))]
+    ),
+    "maxNorm measures a masked update": PolicyHole(
+        "task", "answer to train:.* rejection", [(_POLICY, "if setting in settings", "if False")]
+    ),
+    "evaluations are not counted": PolicyHole(
+        "validation of a task",
+        "a second evaluation",
+        [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.TRAIN"))],
+    ),
+    "a new run renews the approval": PolicyHole("task", "a second training", [(_GATE, '}.requests"', '}.{self._run}.requests"')]),
+    "a restarted worker uploads its trained model as the initial weights": PolicyHole(
+        "task", "answer to init: body", [(_GATE, "counts.latest not in ({}, {kind: ticket})", "self._has_run_task")]
+    ),
+    "each reply leaves, as for a Flower strategy": PolicyHole(
+        "strategy without masks", "own reply has left", [(_POLICY, "request.call.reductions - allowed", "()")]
+    ),
+    "the metrics of a reply bypass the policy": PolicyHole(
+        "strategy without masks", "train_metrics.unlisted", [(_GATE, "listed(report.train_metrics)", "report.train_metrics")]
+    ),
+    "boosting reports how many rows have a class": PolicyHole(
+        "boosting",
+        "answer to .*: eval_samples",
+        [
+            (_GATE, "self._count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
+            ("models/boosting/task.py", "Evaluated(len(rows), scores)", "Evaluated(len(labels), scores)"),
+        ],
+    ),
+    "failures are not limited": PolicyHole("task", "requests have failed", [(_GATE, "MAX_FAILURES = 3", "MAX_FAILURES = 1000")]),
+    "a repeated request is trained again": PolicyHole(
+        "strategy without masks", "a second update", [(_GATE, "self._record.recall(kind, self._key) if is_repeated else None", "None")]
+    ),
+}
+_FIRST_PROBLEM = """
+import re
+from tests.fuzzing.non_interference.checks import check_seeds
+from tests.fuzzing.non_interference.jobs import JOBS
+for seed in {seeds}[list(JOBS).index({hole.kind!r}) :: len(JOBS)]:
+    if problems := [one for one in check_seeds([seed])[0].get(seed, ()) if re.search({hole.problem!r}, one)]:
+        print(f"seed {{seed}}: {{problems[0]}}")
+        break
+"""
+
+
+def find(name):
+    """Return the first leak that is found with this hole, or an empty string."""
+    if hole := POLICY_HOLES.get(name):
+        return run_mutated(hole.replacements, _FIRST_PROBLEM.format(seeds=HISTORIES, hole=hole)).strip()
+    return run_mutated(HOLES[name], _FIRST_LEAK).strip()
 
 
 if __name__ == "__main__":
-    sys.exit(report(HOLES, find))
+    sys.exit(report(sys.argv[1:] or [*POLICY_HOLES, *HOLES], find))

@@ -14,11 +14,11 @@ from tests.fuzzing import task
 from tests.reference.harness import Heartbeat, Killed, release_locks
 from tests.reference.jobs import site_key
 
-_MAX_STARTS = 3
-
 
 class Site:
-    """A worker with a roster and a state directory that requires secure aggregation. It is also the worker's transport."""
+    """A worker with a roster and a state directory. It is also the worker's transport."""
+
+    max_starts = 3
 
     def __init__(self, index, coordinator, folder, **options):
         self.index, self.habit = index, None
@@ -28,9 +28,7 @@ class Site:
         self._resumed, self._paused = threading.Semaphore(0), threading.Semaphore(0)
         self._options = WorkerOptions(
             coordinator="http://127.0.0.1:1",
-            entrypoint="tests.fuzzing.task:SecretTask",
             index=index,
-            secure_aggregation=True,
             roster=folder / "roster.json",
             state_dir=folder / f"site-{index}",
             **options,
@@ -41,7 +39,7 @@ class Site:
 
     def give(self, order):
         """Let the worker carry out an order. If it has exited, start it again first, as a supervisor would."""
-        if self._thread is None and self._starts < _MAX_STARTS:
+        if self._thread is None and self._starts < self.max_starts:
             self._starts += 1
             self._thread = threading.Thread(target=self._main, daemon=True)
             self._thread.start()

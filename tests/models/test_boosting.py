@@ -11,14 +11,14 @@ import pytest
 import xgboost
 
 from bench import boosting as bench
-from fedcore.cli.site import _warning
 from fedcore.models.boosting import Boosting, BoostingTask, bins, task, to_xgboost
 from fedcore.models.categories import decode_categories, encode_categories, table_shape
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec.loading import load_job
 from fedcore.strategy import StrategyError, run_in_process
-from fedcore.tasks import Context, DeclinedError, InvalidParameterError
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks import Context, DatasetRules, DeclinedError, InvalidParameterError
+from fedcore.tasks.disclosure import job_disclosure
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from tests.examples.conftest import TEMPLATES
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key
@@ -254,4 +254,24 @@ def test_fifty_trees_of_a_job_with_processes_equal_those_of_xgboost():
 
 def test_a_site_is_warned_before_it_approves():
     spec = load_job(TEMPLATES / "boosting/job.yaml").spec
-    assert "single record" in _warning({"entrypoint": spec.task.entrypoint, "parameters": spec.task.parameters})
+    assert (job_disclosure(spec).level, "single record" in job_disclosure(spec).warning) == ("detailed", True)
+
+
+def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
+    context, rules = Context(0, 3, 0, bench.task_parameters("binary", 2)), DatasetRules(disclosure="detailed")
+    assert generated(replace(context, dataset=rules)).samples()
+    for change, reason in (
+        ({"disclosure": "aggregate"}, "only aggregate"),
+        ({"person": "y"}, "a person"),
+        ({"columns": ("y",)}, "not among"),
+    ):
+        with pytest.raises(TaskRefusedError, match=reason):
+            generated(replace(context, dataset=replace(rules, **change)))
+
+
+@pytest.mark.parametrize("classes", ["ab", "az", "yz", "xyz"])
+def test_the_number_of_validation_samples_does_not_count_the_classes_of_the_model(classes):
+    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x"}
+    model = small([{"x": range(4 * len(classes)), "y": list(classes) * 4}], 1, **given).weights
+    evaluated = BoostingTask(Context(1, 1, 0, given), pl.DataFrame({"x": range(20), "y": ["a"] * 3 + ["b"] * 17})).evaluate(model)
+    assert (evaluated.samples, set(evaluated.statistics)) == (20, {"loss", "accuracy", "roc_auc"})

@@ -18,9 +18,8 @@ from fedcore.models.regression import strategy
 from fedcore.models.regression.settings import read_settings
 from fedcore.models.regression.site import RegressionTask
 from fedcore.strategy import StrategyError, run_in_process
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, DatasetRules, Work
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
-from fedcore.tasks.task import RegressionLimits
 
 CURVES = {"binWidth": "3", "maxTime": "20"}
 
@@ -41,7 +40,7 @@ def rows():
 
 
 def site(table, parameters, policy=None):
-    return RegressionTask(pl.DataFrame(table.to_dict("list")), Context(0, 1, 0, parameters, regression=policy))
+    return RegressionTask(pl.DataFrame(table.to_dict("list")), Context(0, 1, 0, parameters, dataset=policy))
 
 
 def fit(table, model, formula, *, rounds=60, own=None, **more):
@@ -227,14 +226,14 @@ FIRST = Work(1, 0, 1, config={"part": "fit", "known": [], "salt": 0})
 @pytest.mark.parametrize(
     ("model", "formula", "message"),
     [
-        ("linear", "level ~ (x + years + age + days + visits + sick) ** 2", "too few complete rows for 22 parameters"),
-        ("linear", "level ~ rare", "a category of rare has fewer than 3 rows"),
-        ("linear", "level ~ I(number < 2)", "a category of .* fewer than 3 rows"),
-        ("linear", "level ~ I(number < 30) * I(number < 32)", "a category of .*:.* fewer than 3 rows"),
-        ("linear", "level ~ I(x * (number < 2))", "differs from its most common value in fewer than 3 rows"),
-        ("logistic", "number < 2 ~ x", "differs from its most common value in fewer than 3 rows"),
-        ("cox", "Surv(days, number < 2) ~ x", "fewer than 3 events"),
-        ("cox", "Surv(days, died) ~ x + strata(rare)", "a stratum has fewer than 3 rows"),
+        ("linear", "level ~ (x + years + age + days + visits + sick) ** 2", "too few people for 22 parameters"),
+        ("linear", "level ~ rare", "a category of rare has fewer than 3 people"),
+        ("linear", "level ~ I(number < 2)", "a category of .* fewer than 3 people"),
+        ("linear", "level ~ I(number < 30) * I(number < 32)", "a category of .*:.* fewer than 3 people"),
+        ("linear", "level ~ I(x * (number < 2))", "differs from its most common value in fewer than 3 people"),
+        ("logistic", "number < 2 ~ x", "differs from its most common value in fewer than 3 people"),
+        ("cox", "Surv(days, number < 2) ~ x", "events of fewer than 3 people"),
+        ("cox", "Surv(days, died) ~ x + strata(rare)", "a stratum has fewer than 3 people"),
         ("linear", "level ~ weight", "no column weight"),
         ("linear", "level ~ I(log(x) > 0)", "undefined in some rows"),
         ("linear", "level ~ log(ward)", "mixes text and numbers"),
@@ -250,12 +249,17 @@ def test_a_site_declines_before_it_sends_anything(rows, model, formula, message)
         site(table, {"model": model, "formula": formula}).categories({}, FIRST)
 
 
-def test_a_job_can_tighten_the_thresholds_of_a_policy_but_not_lower_them(rows):
+def test_a_job_can_tighten_the_thresholds_of_a_policy_but_not_lower_them(rows, tmp_path):
     table, job = rows[:6].assign(rare=list("aabbbb")), {"model": "linear", "formula": "level ~ rare"}
-    lowered, lenient = job | {"minCategoryCount": "1", "maxParameterRatio": "1"}, RegressionLimits(1, 1)
+    lowered = job | {"minCategoryCount": "1", "maxParameterRatio": "1"}
+    lenient = DatasetRules(min_count=1, min_category_count=1, max_parameter_ratio=1, releases=tmp_path / "releases/stays")
     for parameters, policy in (lowered, None), (job, lenient):
         assert site(table, parameters, policy).categories({}, FIRST)["totals"][0] == 6
-    refused = (lowered, RegressionLimits(3, 1)), (lowered, RegressionLimits(1, 0.3)), (job | {"minCategoryCount": "3"}, lenient)
+    refused = (
+        (lowered, replace(lenient, min_category_count=3)),
+        (lowered, replace(lenient, max_parameter_ratio=0.3)),
+        (job | {"minCategoryCount": "3"}, lenient),
+    )
     for parameters, policy in refused:
         with pytest.raises(DeclinedError):
             site(table, parameters, policy).categories({}, FIRST)

@@ -35,7 +35,7 @@ def run(data, monkeypatch):
     def run(template, options=(), faults=None, **parameters):
         def worker_options(cluster, index, attempt):
             policy = data / template / "site.yaml"
-            own = {"policy": policy, "job": "study"} if index == 1 and policy.exists() else {}
+            own = {"policy": policy, "job": "study", "site_dir": data / "site"} if index == 1 and policy.exists() else {}
             return original(cluster, index, attempt).model_copy(update={"data_dir": data / template, **own})
 
         monkeypatch.setattr(Cluster, "_worker_options", worker_options)
@@ -106,8 +106,7 @@ def test_a_job_cannot_lower_the_thresholds_of_a_policy(run, data):
         "parameters": parameters,
         "limits": {"epochs": 100, "rounds": 50},
     }
-    rule["methods"] = {name: {} for name in ("categories", "column_sums", "derivatives")}
-    (data / "glm/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "reveal": {"minCategoryCount": 40}}))
+    (data / "glm/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"minCategoryCount": 40}}}))
     record, _ = run("glm", minCategoryCount="1")
     assert "worker-1" in ending(record)
     assert "declined" in ending(record)

@@ -1,6 +1,5 @@
 """What a private worker trains and tells, whatever its coordinator asks."""
 
-import json
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from types import SimpleNamespace
@@ -17,7 +16,6 @@ from fedcore.privacy.budget import open_budget
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.task_runner import PrivateTaskRunner, budget_options, runner_class
 from fedcore.protocol.messages import Base, MetricBounds, PrivacyPlan, TaskOrder, Welcome
-from fedcore.sites.policy import JobRule, PolicyGuard
 from fedcore.tasks import Context, Trained
 from fedcore.tasks.mnist import numpy_task
 from fedcore.worker import trial
@@ -100,30 +98,6 @@ def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path):
     trained = runner.train(TaskOrder(kind="train", round=1, evaluate=True), file, Activity(1))
     for report in (first, trained, runner.evaluate(TaskOrder(kind="evaluate"), file)):
         assert (report.samples, report.train_loss, report.metrics, report.eval_samples) == (130, None, {}, 0)
-
-
-@pytest.mark.parametrize("plan", [None, PLAN.model_copy(update={"epsilon": 2})], ids=["none", "more than offered"])
-def test_the_policy_of_a_site_has_the_last_word(tmp_path, plan):
-    privacy = {"privacy": {"ledger": "patients.ledger", "epsilon": 8}, "jobPrivacy": PLAN.to_wire()}
-    rule = {"name": "*", "entrypoint": "a:b", "parameters": welcome().parameters, "limits": {"epochs": 1, "rounds": 4}, **privacy}
-    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
-    given = options(policy=tmp_path / "site.yaml", job="study")
-    guard = PolicyGuard(given)
-    assert (guard.options(given).privacy_ledger, guard.options(given).epsilon_ceiling) == (tmp_path / "patients.ledger", 8)
-    guard.check_job(welcome(plan=PLAN.model_copy(update={"rounds": 3})))
-    with pytest.raises(WorkerExitError, match="does not allow"):
-        guard.check_job(welcome(plan=plan))
-
-
-def test_a_policy_for_patients_refuses_a_job_for_records():
-    rule = {
-        "name": "*",
-        "entrypoint": "a:b",
-        "limits": {"epochs": 1, "rounds": 4},
-        "privacy": {"ledger": "a", "epsilon": 8, "unit": "patient"},
-    }
-    check = JobRule.model_validate_json(json.dumps(rule)).check_privacy
-    assert (check(BY_PATIENT), check(PLAN)) == ([], ["it protects each record, but the privacy budget is for each patient"])
 
 
 @pytest.mark.parametrize("ceiling", [None, 8])

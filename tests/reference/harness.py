@@ -56,13 +56,14 @@ from fedcore.relay.runner import DeviceRunner
 from fedcore.reporting.run_directory import check_same_run, read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
+from fedcore.sites.approved_files import ApprovedFiles
 from fedcore.strategy.server import answer
 from fedcore.worker.errors import SessionLostError
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
 from tests.reference import task
-from tests.reference.jobs import STOP_EARLY, nest, site_key
+from tests.reference.jobs import STOP_EARLY, nest, site_key, site_policy
 
 _LONGEST_JOB_SECONDS = 1000
 """Virtual time. It includes one round timeout, after which a worker that was rejected twice is asked again."""
@@ -511,6 +512,9 @@ class Cluster:
             options |= {"site": f"site-{index}", "site_key": key, "coordinator_key": public_text(coordinator_key(self._token_key))}
             options |= {"attempt": 1, "colluding": 0}  # it demands no more than the job does
             options |= {"approve_rollback": self._scenario.faults.approved_rollback}
+            if index not in self._scenario.relays and (policy := site_policy(self._scenario)):
+                options |= {"policy": self._folder / "site.json", "job": "random"}
+                options["policy"].write_text(json.dumps(policy))
         elif self._token_key:
             options["token_file"] = self._folder / f"worker-{index}.token"
             options["token_file"].write_text(make_token(self._token_key, index, attempt))
@@ -578,6 +582,7 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch.object(LateUpdates, "take", take_late))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
         stack.enter_context(patch("fedcore.coordinator.object_storage.bucket.open_store", return_value=MemoryStore()))
+        stack.enter_context(patch("fedcore.sites.gate.gate.read_approved_files", return_value=ApprovedFiles()))  # the whole repository
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         stack.enter_context(patch.object(os, "fsync", lambda _descriptor: None))
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))

@@ -97,6 +97,8 @@ NOT_DRAWN = {
     "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
     "simulation.batched": "it needs a TorchTask; tests/simulation/test_batched.py compares it with training in turn",
     "privacy.delta": "it changes only the noise, which is secret",
+    "task.disclosure": "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has both values",
+    **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/sites"),
     **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
@@ -188,6 +190,30 @@ class Scenario:
 @cache
 def site_key(index):
     return Ed25519PrivateKey.from_private_bytes(bytes([index + 1]) * 32)
+
+
+def site_policy(scenario):
+    """Return a policy that grants exactly the job's rounds, or None if a policy may stop the job or change its result."""
+    spec = scenario.spec
+    if spec.get("task.entrypoint") != BASE["task.entrypoint"]:
+        return None
+    job, traits = Job(spec), set(spec["task.parameters"]["traits"].split())
+    obstacles = {
+        "a limit would measure a masked update": job.secure and spec.keys() & {"aggregation.maxNorm", "transport.maxChange"},
+        "each reply needs the level detailed": job.strategy == "Maximum",
+        "the gate sends the registered counts": "fewer-samples" in traits,
+        "an update that has left is not trained again": "diverges-once" in traits and not job.secure,
+        "three failures need an approval": job.secure and traits & {"diverges", "fails-evaluation"},
+        "so does an aborted round that opens again after the final evaluation": job.private and scenario.faults.coordinator_crashes,
+    }
+    if any(obstacles.values()):
+        return None
+    rule = {"name": "random", "entrypoint": spec["task.entrypoint"], "parameters": spec["task.parameters"]}
+    return {
+        "datasets": {"all": {"minCount": 1, "allow": spec.get("task.disclosure", "aggregate")}},
+        "jobs": [rule | {"limits": {"epochs": 1000, "rounds": job.rounds}}],
+        "reveal": {"metrics": ["loss", "auc", "sharpness", "roc_auc", "f1", "rmse", "unknown"]},
+    }
 
 
 def expand(options):

@@ -52,6 +52,7 @@ class Job:
         self.settings = {"trim": 0.2, "group": 2} | OPTIMIZERS.get(self.optimizer, {}) | given
         self.clip_norm, self.max_norm, self.max_share = (get(f"aggregation.{name}") for name in ("clipNorm", "maxNorm", "maxShare"))
         self.secure = get("security.secureAggregation.mode", "required" if get("workers.sites") else "off") == "required"
+        self.coarse = self.secure and self.sites and get("task.disclosure") != "detailed"
         self.colluding = get("security.secureAggregation.colluding", 1)
         self.min_cohort = max(get("security.secureAggregation.minimumCohort", 3), self.colluding + 2)
         self.upload, self.download = get("transport.upload", "fixed40" if self.secure else "weights"), get("transport.download", "weights")
@@ -254,6 +255,24 @@ def without_histograms(measures):
     return {name: one for name, one in own.items() if one.value is not None or one.pairs is not None or one.failed}
 
 
+def with_coarse_bins(job, groups):
+    """Replace each logit by its bin. ``groups`` has (validation samples, metrics) by index; only the samples of sites decide the bins."""
+    totals = []
+    for group in groups:
+        holders = {index: samples for index, (samples, own) in group.items() if "roc_auc" in own and own["roc_auc"].pairs is not None}
+        if len(holders) >= job.min_cohort:
+            counts = sorted(samples for index, samples in holders.items() if index < job.sites)
+            totals.append(sum(counts[:-1] + counts[-2:-1]))
+    bins = 2 ** int(math.log2(np.clip(min(totals, default=0) / 8, 2, 128)))
+
+    def coarse(name, one):
+        if name != "roc_auc" or one.pairs is None:
+            return one
+        return one._replace(pairs=np.column_stack([one.pairs[:, 0], np.floor(bins / (1 + np.exp(-one.pairs[:, 1] / 1.5)))]))
+
+    return [[{name: coarse(name, one) for name, one in own.items()} for _, own in group.values()] for group in groups]
+
+
 def select_model(job, evaluations):
     """Return the round with the best model, and the end reason and last round of the job. The first value of each model counts.
 
@@ -328,7 +347,8 @@ class Client:
         self.samples = len(set(self.task.patients())) if job.by_patient else self.task.samples()
         if job.private:  # only the first two digits are revealed
             self.samples -= self.samples % 10 ** max(len(str(self.samples)) - 2, 0)
-        self.evaluates = job.reveals_metrics and self.task.eval_samples() > 0
+        self.eval_samples = self.task.eval_samples()
+        self.evaluates = job.reveals_metrics and self.eval_samples > 0
 
     def evaluate(self, model, round_number):
         """Return the metrics that are defined or have failed. Whatever the task changes is discarded."""
@@ -390,6 +410,7 @@ class Relay(Client):
         self.job, self.index, self.residual = job, index, {}
         self.devices = [Client(inner, device, create_task) for device in range(devices)]
         self.task, self.samples = self.devices[0].task, sum(device.samples for device in self.devices)
+        self.eval_samples = sum(device.eval_samples for device in self.devices)
         self.evaluates = job.reveals_metrics and any(device.evaluates for device in self.devices)
 
     def evaluate(self, model, round_number):
@@ -554,7 +575,8 @@ def run(job, create_task, timing, start_file, relays, secrets):
 
     def evaluate(round_number, indexes):
         groups = secure_groups(job, round_number + 1, indexes)
-        reports = [[report(index, round_number) for index in group if clients[index].evaluates] for group in groups]
+        groups = [{i: (clients[i].eval_samples, report(i, round_number)) for i in group if clients[i].evaluates} for group in groups]
+        reports = with_coarse_bins(job, groups) if job.coarse else [[own for _, own in group.values()] for group in groups]
         tests = pool([one.evaluate(model, round_number) for one in evaluators])
         measures = pool_groups(job, reports) | {f"test_{name}": one for name, one in tests.items()}
         if measures:

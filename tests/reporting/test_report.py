@@ -213,3 +213,15 @@ def test_others_are_kept_out_while_it_is_written(tmp_path):
 
 def test_times_of_happenings_are_those_of_the_run(tmp_path, two_rounds):
     assert f"{START + timedelta(seconds=2.3):%H:%M:%S}" in report(run_of(tmp_path, two_rounds))
+
+
+def test_the_report_gives_the_disclosure_level_and_the_resolution(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(plots, "draw", lambda _: {})
+    spec = {"rounds": 1, "task": {"entrypoint": "task:Task", "disclosure": "detailed"}, "workers": {"replicas": 2}}
+    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "many"}, "spec": spec}
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    many(log, 2, 1).add(2, "evaluated", version=1, metrics={"auc": 0.8, "rare": 0.6}, resolution={"auc": 0.0125, "rare": 0.3})
+    page = report(run_of(tmp_path, log))
+    assert "Disclosure level: detailed (declared by the author)" in page
+    assert "Resolution of the last auc: scores in one bin count as ties, which changes it by at most 0.0125." in page
+    assert re.findall(r"(\w+) may be off by up to ([\d.]+)", page) == [("rare", "0.30")]

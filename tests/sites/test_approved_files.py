@@ -15,8 +15,9 @@ from fedcore._util.files.project import project_files
 from fedcore.client.options import WorkerOptions
 from fedcore.sites import approved_files
 from fedcore.sites.approved_files import MAX_FILE_BYTES, read_approved_files, record_outputs
+from fedcore.sites.gate.gate import PolicyGate
 from fedcore.sites.offers import Offer
-from fedcore.sites.policy import HubAddress, PolicyGuard
+from fedcore.sites.policy import HubAddress
 from fedcore.sites.runner import Approval, SiteRunner, SiteSettings
 from fedcore.tasks.project import find_project
 
@@ -152,8 +153,8 @@ def test_an_editable_distribution_is_covered_in_all_its_folders(tmp_path, monkey
 def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(project, monkeypatch):
     monkeypatch.syspath_prepend(project)
     clean = checksum(project)
-    rule = "{name: study, entrypoint: 'own_task:task', limits: {epochs: 1, rounds: 1}, data: {path: data}}"
-    policy = f"{{jobs: [{rule}], audit: audit.jsonl, ownFiles: [notes.txt]}}"
+    rule = "{name: study, entrypoint: 'own_task:task', limits: {epochs: 1, rounds: 1}}"
+    policy = f"{{datasets: {{own: {{path: data}}}}, jobs: [{rule}], audit: audit.jsonl, ownFiles: [notes.txt]}}"
     write(project, {"site.yaml": policy, "a.key": "", "data/a.csv": "", "notes.txt": ""})
     runner = SiteRunner(SiteSettings(project / "a.key", project / "site.yaml", project / "site"))
     hub = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
@@ -165,8 +166,14 @@ def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(project, mo
     approval = Approval(offer.spec_sha256, job.installed, 1.0, job.files.digests)
     runner._judge(job, approval)
     runner._write_jobs()
-    given = {"policy": project / "site" / job.id / "policy.json", "site_dir": project / "site", "job": "study"}
-    worker = PolicyGuard(WorkerOptions(coordinator="http://localhost:1", entrypoint="own_task:task", **given))
+    given = {
+        "policy": project / "site" / job.id / "policy.json",
+        "site_dir": project / "site",
+        "job": "study",
+        "state_dir": project / "site",
+    }
+    worker = PolicyGate(WorkerOptions(coordinator="http://localhost:1", entrypoint="own_task:task", **given))
+    worker.check_code()
     assert (job.state, job.installed, worker.code_sha256) == ("approved", clean, clean)
 
     write(project, {"helper.py": "STEP = 100", "extra.py": ""})

@@ -1,17 +1,21 @@
 """Invitations and replies: what they set up, and what is refused. tests/docs/test_study.py runs a job from them."""
 
+import hashlib
 import json
 import shutil
 from contextlib import chdir
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
+from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from fedcore.cli.init import init, templates
 from fedcore.cli.site import app
 from fedcore.coordinator.job_file import read_job_input
+from fedcore.coordinator.startup import StartupError, open_initial
 from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
 from fedcore.sites.hub_directory import HubDirectory
 from fedcore.sites.offers import Offer
@@ -123,7 +127,12 @@ def test_an_update_keeps_the_keys_and_the_settings_of_a_site(replies):
     assert "pass --update" in refused(*JOIN, "a", folder="a")
     site(*JOIN, "a", "--update", "--reveal", "loss", "--data", "../study", folder="a")
     (rule,) = read_policy(policy).jobs
-    assert (rule.limits.rounds, rule.clip_norm, rule.approval, rule.data.path.resolve()) == (9, 2, "each", Path("study").resolve())
+    assert (rule.limits.rounds, rule.clip_norm, rule.approval, read_policy(Path("a/site.yaml")).datasets[rule.dataset].path.resolve()) == (
+        9,
+        2,
+        "each",
+        Path("study").resolve(),
+    )
     assert Path("a/site.yaml.old").read_bytes() == before[policy]
     assert all(files()[path] == content for path, content in before.items() if path.suffix in {".key", ".pem"})
     assert len(load_job(Path("hub/job.yaml")).spec.workers.site_keys) == 3
@@ -205,3 +214,41 @@ def test_joining_a_statistics_job_sets_no_limit_that_many_columns_would_exceed()
     site(*INVITE)
     assert "not listed under methods" not in site(*JOIN, "a", folder="a")
     assert read_policy(Path("a/site.yaml")).rule("study").methods == {}
+
+
+@pytest.mark.parametrize("change", ["metadata.name=study", "metadata.name=renamed", "spec.task.dataset=renamed"])
+def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(replies, monkeypatch, change):
+    monkeypatch.syspath_prepend(Path("study").absolute())
+    Path("stays.csv").touch()
+    site(*INVITE, "--update", "--set", "spec.privacy.epsilon=1")
+    site(*JOIN, "a", "--data", "../stays.csv", "--update", folder="a")
+    policy = yaml.safe_load(Path("a/site.yaml").read_text())
+    policy["datasets"]["default"]["privacy"] = {"epsilon": 1}
+    Path("a/site.yaml").write_text(yaml.safe_dump(policy))
+    assert "disclosure   noisy" in site("check", "../hub/job.yaml", folder="a")
+    site(*INVITE, "--update", "--set", change)
+    invitation = f"../{load_job(Path('hub/job.yaml')).name}.invitation"
+    why = "but may use only default" if "dataset" in change else "its disclosure level is aggregate, but only noisy is allowed"
+    assert why in site("join", invitation, "a", "--data", "../stays.csv", "--update", folder="a")
+    assert why in site("check", "../hub/job.yaml", folder="a", code=1)
+
+
+def test_joining_sets_the_rules_of_a_dataset_only_as_told(replies, monkeypatch):
+    monkeypatch.syspath_prepend(Path("study").absolute())
+    site(*INVITE, "--update", "--set", "spec.task.disclosure=detailed", "--set", "spec.task.dataset=stays")
+    assert "but only aggregate is allowed" in site(*JOIN, "a", "--person", "id", "--update", folder="a")
+    assert "'noisy', 'aggregate' or 'detailed'" in refused(*JOIN, "a", "--allow", "all", "--update", folder="a")
+    site(*JOIN, "a", "--allow", "detailed", "--update", folder="a")
+    assert "stays; id identifies a person" in site("check", "../hub/job.yaml", folder="a")
+
+
+def test_an_approval_covers_the_start_file(replies, tmp_path):
+    start, offers = Path("study/start.safetensors"), []
+    for value in (0.0, 1.0):
+        save_file({"w": np.full(1, value)}, start)
+        site(*INVITE, "--update", "--set", f"spec.task.initialWeights={start.name}")
+        offers.append(offer_to("a"))
+    assert offers[0].spec_sha256 != offers[1].spec_sha256
+    assert offers[1].initial_weights == hashlib.sha256(start.read_bytes()).hexdigest()
+    with pytest.raises(StartupError, match="but initialWeightsSha256 is"):
+        open_initial(start, tmp_path, offers[0].initial_weights)

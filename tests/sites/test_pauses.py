@@ -13,8 +13,9 @@ from fedcore.client.options import WorkerOptions
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
+from fedcore.sites.gate.audit import write_audit
 from fedcore.sites.offers import Offer
-from fedcore.sites.policy import HubAddress, write_audit
+from fedcore.sites.policy import HubAddress
 from fedcore.sites.runner import SiteRunner, SiteSettings
 from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
@@ -54,6 +55,25 @@ def site(tmp_path, monkeypatch):
 
     yield SimpleNamespace(hub=hub, look=look, offer=offer, started=started, commands=commands, end=end)
     runner._monitor.close()
+
+
+@pytest.mark.parametrize("change", [{"uid": "v"}, {"indexes": (0, 1)}], ids=["another run", "another slot"])
+def test_automatic_approval_does_not_renew_the_counts(site, tmp_path, change):
+    assert (site.offer(), site.offer(rounds=4)) == ("approved", "approved")
+    site.end(Exited("worker-0", 0, "left"))
+    assert site.offer(**change) == "waiting"
+    assert "approved automatically before" in site.look()[1]
+    approve(job="study", state_dir=tmp_path / "state", yes=True)
+    assert site.look()[0] == "approved"
+
+
+def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_path):
+    site.look()
+    site.end(Exited("worker-0", 2, "invalid", "start this worker with --approve-failures 3", cause="FAILURES"))
+    state, why, _ = site.look()
+    assert (state, why[:26], site.started) == ("waiting", "three requests have failed", ["worker-0"])
+    approve(job="study", state_dir=tmp_path / "state", yes=True)
+    assert (site.look()[0], site.commands[-1][-2:]) == ("approved", ["--approve-failures", "3"])
 
 
 def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):

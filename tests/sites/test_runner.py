@@ -5,9 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from fedcore.engine.welcome import make_welcome
 from fedcore.sites.offers import CohortTerms, Offer, Partner
 from fedcore.sites.policy import HubAddress, SitePolicy
 from fedcore.sites.runner import Approval, SiteRunner, SiteSettings, decide, narrow
+from fedcore.spec import Spec
 
 CODE = "c" * 64
 TERMS = {"entrypoint": "a:b", "parameters": {"rate": "any"}, "rounds": 10, "epochs": 2, "algorithm": "fedavg"}
@@ -61,17 +63,50 @@ def test_no_approval_helps_against_the_policy(change, installed, why):
     assert why in decision.why
 
 
+def narrowed(offer, **rule):
+    """Return the policy of the workers, as they read it."""
+    rules = policy(**rule)
+    text = narrow(rules, rules.admit_offer(rules.jobs[0], offer), offer, CODE, Path()).model_dump_json(by_alias=True, exclude_none=True)
+    return SitePolicy.model_validate_json(text, strict=False)
+
+
 def test_workers_may_do_exactly_what_was_offered():
-    rules = policy()
-    narrowed = SitePolicy.model_validate_json(
-        narrow(rules, rules.jobs[0], OFFER, CODE, Path()).model_dump_json(by_alias=True), strict=False
-    )
-    (rule,) = narrowed.jobs
-    assert rule.check(OFFER, CODE) == []
-    for change in ({"epochs": 2.5}, {"rounds": 11}, {"parameters": {"rate": "1"}}, {"entrypoint": "a:c"}):
-        assert len(rule.check(OFFER.model_copy(update=change), CODE)) == 1
-    assert rule.check(OFFER, "d" * 64)
-    assert narrowed.rule("study-8") is None
+    def state(code=CODE, **change):
+        return decide(narrowed(OFFER, methods={"f": {}}), OFFER.model_copy(update=change), code, YES, started=0, deviated=0).state
+
+    assert (state(), state("d" * 64), state(methods=("f",), disclosure="aggregate")) == ("approved", "refused", "refused")
+    for change in ({"epochs": 2.5}, {"rounds": 11}, {"parameters": {"rate": "1"}}, {"entrypoint": "a:c"}, {"name": "study-8"}):
+        assert state(**change) == "refused"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({}, {"seed": 1}),
+        ({}, {"aggregation": {"clipNorm": 1}}),
+        ({}, {"evaluation": {"baselines": True}}),
+        ({}, {"transport": {"upload": "int8"}}),
+        ({}, {"task": {"entrypoint": "a:b", "disclosure": "detailed"}}),
+        ({"privacy": {"epsilon": 1}}, {"privacy": {"epsilon": 2}}),
+        ({"privacy": {"epsilon": 1}}, {}),
+    ],
+    ids=str,
+)
+def test_other_terms_need_a_new_approval_and_a_worker_refuses_them(before, after):
+    specs = [Spec.model_validate({"rounds": 3, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 2}} | one) for one in (before, after)]
+    offer, changed = (Offer.of(spec, None, uid="0", name="study-7", coordinator_key="") for spec in specs)
+    assert offer.spec_sha256 != changed.spec_sha256
+    rules = narrowed(offer)
+    rules.admit_welcome(rules.jobs[0], make_welcome(specs[0].model_copy(update={"rounds": 2}), "run"))
+    with pytest.raises(ValueError, match=r"is not the one that was offered|its disclosure level"):
+        rules.admit_welcome(rules.jobs[0], make_welcome(specs[1], "run"))
+
+
+def test_an_approval_covers_a_new_field_of_an_offer():
+    class Extended(Offer):
+        added: int
+
+    assert len({Extended(**OFFER.model_dump(), added=value).spec_sha256 for value in (0, 1)}) == 2
 
 
 def secure_offer(**changes):
@@ -89,7 +124,7 @@ def test_an_approval_pins_the_partners_and_the_smallest_sum(change):
 
 def test_workers_demand_the_partners_and_the_smallest_sum_that_were_approved():
     offer, other = secure_offer(), secure_offer(workers=8)
-    rule, changed = (narrow(policy(), policy().jobs[0], one, CODE, Path()).jobs[0] for one in (offer, other))
+    rule, changed = (narrowed(one).jobs[0] for one in (offer, other))
     assert (rule.minimum_cohort, rule.limits.min_epochs) == (4, 1)
     assert list(offer.cohort.roster.values()) == ["key-0", "key-1", "key-2", "key-3", "nobody", "organizer", "organizer"]
     assert rule.roster != changed.roster
@@ -114,7 +149,7 @@ def test_a_site_that_demands_masks_takes_part_in_no_other_job():
     masked = secure_offer()
     assert decide(rules, masked, CODE, None, started=0, deviated=0).state == "approved"
     assert masked.spec_sha256 != OFFER.spec_sha256
-    assert narrow(policy(), policy().jobs[0], masked, CODE, Path()).jobs[0].secure_aggregation == "required", "what was offered is demanded"
+    assert narrowed(masked).jobs[0].secure_aggregation == "required", "what was offered is demanded"
 
 
 @pytest.mark.parametrize("took_part", [True, False])

@@ -139,7 +139,7 @@ def test_every_rule_of_a_model_is_in_the_crd():
     ):
         assert words in text
     guarded = [rule for rule in SCHEMA["x-kubernetes-validations"] if "oldSelf.?status.startTime" in rule["rule"]]
-    assert len(guarded) == 29
+    assert len(guarded) == 32
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
             assert f"job.{path}" in dict(FIELDS)

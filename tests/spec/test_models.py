@@ -46,7 +46,16 @@ def test_every_default_is_the_documented_one():
         "seed": 0,
         "rounds": 10,
         "suspend": False,
-        "task": {"entrypoint": "my.task:make", "script": None, "parameters": {}, "initialWeights": None, "stallSeconds": None},
+        "task": {
+            "entrypoint": "my.task:make",
+            "script": None,
+            "parameters": {},
+            "initialWeights": None,
+            "initialWeightsSha256": None,
+            "dataset": None,
+            "disclosure": None,
+            "stallSeconds": None,
+        },
         "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
         "evaluation": {"everyRounds": 1, **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")), "baselines": False},
         "quorum": {

@@ -20,10 +20,9 @@ from fedcore.strategy import run_in_process
 from fedcore.tables.statistics.question import read_question
 from fedcore.tables.statistics.summary import summarize
 from fedcore.tables.statistics.sums import from_sums, zero_sums
-from fedcore.tasks import Context, InvalidParameterError, Schema, Work, read_table
+from fedcore.tasks import Context, DatasetRules, InvalidParameterError, Schema, Work, read_table
 from fedcore.tasks.errors import TaskSetupError, describe_error
 from fedcore.tasks.statistics import Statistics, task
-from fedcore.tasks.task import StatisticsPolicy
 
 WEIGHTS = np.random.default_rng(0).normal(75, 12, 560).round(1).tolist()
 
@@ -42,15 +41,22 @@ def run(*sites, rounds=2):
     return run_in_process(PooledStatistics, sites, rounds=rounds, task_parameters={"columns": columns}).weights
 
 
+def released(question, summary):
+    """Return the task of a site that has released this summary, without files or a release log."""
+    site = object.__new__(Statistics)
+    site._question, site._summary = question, summary
+    return site
+
+
 def pooled(tables, question, min_count=10, rounds=2):
-    sites = [Statistics(question, summarize(table, None, min_count, question)) for table in tables]
+    sites = [released(question, summarize(table, None, min_count, question)) for table in tables]
     return Schema.combine([from_sums(run(*sites, rounds=rounds))])
 
 
 def seen(values, kind="number", *, people=None, min_count=10):
     """Return all that a coordinator learns about a column from one site without secure aggregation."""
     table, question = pl.DataFrame({"x": values, "id": people or range(len(values))}, strict=False), {"x": kind}
-    return from_sums(run(Statistics(question, summarize(table, "id", min_count, question)))).columns["x"]
+    return from_sums(run(released(question, summarize(table, "id", min_count, question)))).columns["x"]
 
 
 def total(column):
@@ -63,8 +69,8 @@ def site(tmp_path):
 
     def create(table, columns="weight: number", *, waiting=leave, file="table.csv", person=None, min_count=10):
         (tmp_path / file).write_text(table if isinstance(table, str) else pl.DataFrame(table, strict=False).write_csv())
-        policy = StatisticsPolicy(("weight", "load", "day"), person, min_count)
-        return task(Context(0, 3, 0, {"columns": columns}, tmp_path / file, site_dir=tmp_path / "site", statistics=policy, log=waiting))
+        rules = DatasetRules(person, ("weight", "load", "day"), min_count=min_count, releases=tmp_path / "site/releases/stays")
+        return task(Context(0, 3, 0, {"columns": columns}, tmp_path / file, dataset=rules, log=waiting))
 
     return create
 
@@ -164,7 +170,7 @@ def test_a_group_that_mixes_sentinels_with_values_does_not_become_a_quantile(sen
 
 def test_quantiles_that_the_histogram_cannot_resolve_are_left_out():
     table, question = pl.DataFrame({"x": [0.0] * 100 + np.random.default_rng(0).normal(1e12, 1, 3000).tolist()}), {"x": "number"}
-    site = Statistics(question, summarize(table, None, 10, question))
+    site = released(question, summarize(table, None, 10, question))
     assert Schema.combine([from_sums(run(site))]).columns["x"].quantiles == {}
     assert "x has no quantiles" in describe([from_sums(run(site))])
 
@@ -316,7 +322,7 @@ def test_a_search_with_chosen_edges_does_not_find_an_extreme_value(sign):
     values, question = sign * np.array([*WEIGHTS[:199], 131.4]), {"x": "number"}
 
     def search(min_count):
-        site = Statistics(question, summarize(pl.DataFrame({"x": values}), None, min_count, question))
+        site = released(question, summarize(pl.DataFrame({"x": values}), None, min_count, question))
         center, scale = sign * 75.0, 20.0
         for _ in range(4):  # zoom in on the outermost bin, with invented totals
             forged = zero_sums(question)
@@ -454,7 +460,7 @@ def test_an_approval_covers_only_the_release_that_was_shown(site, review):
 
 def test_a_damaged_log_does_not_allow_another_first_release(site, review, tmp_path):
     site({"weight": OLD})
-    (file,) = (tmp_path / "site/releases").glob("*.json")
+    (file,) = (tmp_path / "site/releases/stays").glob("*.json")
     file.write_text("{")
     with pytest.raises(WaitingError):
         site({"weight": WEIGHTS})
@@ -473,8 +479,9 @@ def test_an_invalid_question_is_explained(text):
 def test_a_site_that_is_not_set_up_is_told_what_to_do(site, tmp_path):
     given = {}
     steps = {
-        "needs a --policy": {"statistics": StatisticsPolicy(("age",), None, 10)},
-        "does not list all columns: weight": {"statistics": StatisticsPolicy(("weight",), None, 10)},
+        "needs a --policy": {"dataset": DatasetRules(columns=("age",))},
+        "column weight is not among": {"dataset": DatasetRules(disclosure="noisy")},
+        "only noisy is allowed": {"dataset": DatasetRules()},
         "has no data": {"data_dir": tmp_path},
         "needs --site-dir": {},
     }

@@ -28,7 +28,7 @@ def refusal(terms, own):
 @pytest.mark.parametrize(
     ("terms", "own", "pair"),
     [
-        (SIMULATED, {"policy": "site.yaml", "job": "a"}, ("a site's policy or privacy ledger", "simulation")),
+        (SIMULATED, {"policy": "site.yaml", "job": "a", "state_dir": "state"}, ("a site's policy or privacy ledger", "simulation")),
         (SIMULATED, {"privacy_ledger": "ledger", "epsilon_ceiling": 1.0}, ("a site's policy or privacy ledger", "simulation")),
         (SIMULATED, RELAY, ("simulation", "a relay")),
         (PRIVATE, RELAY, ("privacy.unit record or patient", "a relay")),

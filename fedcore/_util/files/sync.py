@@ -42,13 +42,13 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def write_atomically(path: Path, content: str | bytes | memoryview, mode: int = 0o644) -> None:
-    """Replace a file atomically, so that readers see either the old or the new content."""
+def write_atomically(path: Path, content: str | bytes | memoryview | list[bytes | memoryview], mode: int = 0o644) -> None:
+    """Replace a file atomically, so that readers see either the old or the new content. A list is written part by part."""
     part = path.with_name(f".{path.name}.part")
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            file.write(content.encode() if isinstance(content, str) else content)
+            file.writelines([content.encode()] if isinstance(content, str) else content if isinstance(content, list) else [content])
             file.flush()
             sync_file(file.fileno())
     except OSError:

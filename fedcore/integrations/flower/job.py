@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.inspection import inspect_server_app
-from fedcore.integrations.flower.project import EVALUATING_NODES, INITIAL_ARRAYS, FlowerProject
+from fedcore.integrations.flower.project import DEFAULT_WEIGHT_KEYS, EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY, FlowerProject
 from fedcore.integrations.flower.versions import check_flwr_version
 from fedcore.protocol.conflicts import EACH_REPLY, FLOWER_APP, SECURE_AGGREGATION, SIMULATION, find_conflicts
 from fedcore.protocol.messages import MAX_SAMPLES
@@ -117,6 +117,8 @@ def _derive_fields(settings: ServerSettings, nodes: int) -> dict[str, Any]:
         "task:entrypoint": "fedcore.integrations.flower.task:client_app",
         f"task:parameters:{EVALUATING_NODES}": str(evaluate) if 0 < evaluate < nodes else None,
         f"task:parameters:{INITIAL_ARRAYS}": "node" if settings.node_initializes else None,
+        f"task:parameters:{WEIGHT_KEY}": None if settings.weight_key in DEFAULT_WEIGHT_KEYS else settings.weight_key,
+        "task:disclosure": "aggregate" if is_stock else "detailed",
         "strategy:entrypoint": f"fedcore.integrations.flower.strategy:{'StockFedAvg' if is_stock else 'AnyStrategy'}",
         "strategy:parameters:settings": settings.summarize(nodes, needs_each_reply=not is_stock),
         "strategy:methods": ["train", "evaluate"] if evaluate else ["train"],
@@ -146,6 +148,8 @@ def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: in
         yield from (f"{why}, and {conflict.message}" for conflict in find_conflicts(options) if conflict.option is EACH_REPLY)
         if _get(spec, "workers.maxSamples") not in (None, MAX_SAMPLES):
             yield f"{why}, so the app weights the updates itself, and spec.workers.maxSamples would not limit that; remove it"
+        if _get(spec, "task.disclosure") == "aggregate":
+            yield f"{why}, so it sees each reply, and its disclosure level is detailed; remove task.disclosure"
         if has_quorum:
             yield f"{why}, so every node that it selects must reply; remove quorum.percent and quorum.minWorkers"
         return

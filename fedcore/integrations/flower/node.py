@@ -12,7 +12,15 @@ import numpy as np
 from flwr.app import ConfigRecord, Message, Metadata, RecordDict
 from flwr.app import Context as FlowerContext
 
-from fedcore.integrations.flower.project import EVALUATING_NODES, FIRST_NODE_ID, RUN_ID, SERVER_ID, node_config
+from fedcore.integrations.flower.project import (
+    DEFAULT_WEIGHT_KEYS,
+    EVALUATING_NODES,
+    FIRST_NODE_ID,
+    RUN_ID,
+    SERVER_ID,
+    WEIGHT_KEY,
+    node_config,
+)
 from fedcore.integrations.flower.records import (
     EVALUATION_PREFIX,
     OWN_LOSS,
@@ -44,7 +52,7 @@ class FlowerNode:
     """One node of a Flower app.
 
     A request for FedCore's mean has one ``message`` for all nodes, and the reply is the model. Any other has ``messages`` by index, and
-    the reply is their encoded answers.
+    the reply is their encoded answers. A site cannot filter those, so it sends them only in a job that it has admitted as ``detailed``.
     """
 
     def __init__(self, app: Any, run_config: Mapping[str, Any], context: Context) -> None:
@@ -81,7 +89,11 @@ class FlowerNode:
 
     def _answer(self, method: str, weights: Weights, work: Work) -> tuple[RecordDict, int, dict[str, Any]]:
         """Return the content of the reply to the one message of a request, its number of examples, and its other metrics."""
-        reply, key = self._deliver(method, json.loads(work.config["message"]), weights, work), work.config["weighted_by"]
+        key, approved = work.config["weighted_by"], self._context.parameters.get(WEIGHT_KEY)
+        if self._context.dataset is not None and key not in ((approved,) if approved else DEFAULT_WEIGHT_KEYS):
+            # The weight leaves as the number of samples, whichever metrics the site reveals.
+            raise DeclinedError(f"the request weights the reply by another metric than the job does (task parameter {WEIGHT_KEY})")
+        reply = self._deliver(method, json.loads(work.config["message"]), weights, work)
         if reply.has_error():
             raise DeclinedError(f"the ClientApp has replied with an error: {reply.error.reason}")
         for name, status in reply.content.config_records.items():
@@ -94,6 +106,8 @@ class FlowerNode:
         return reply.content, int(samples), metrics
 
     def _answer_each(self, method: str, weights: Weights, work: Work) -> Trained:
+        if (rules := self._context.dataset) is not None and rules.disclosure != "detailed":
+            raise DeclinedError(f"whole replies need the disclosure level detailed, but the site admitted this job as {rules.disclosure}")
         packer, answers, metrics = RecordPacker(), [], {}
         for message in json.loads(work.config["messages"])[str(self._context.index)]:
             reply = self._deliver(method, message, weights, work)

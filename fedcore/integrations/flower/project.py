@@ -20,6 +20,9 @@ NODE_CONFIG = "node-config."
 """Prefix of the task parameters that go into ``node_config``."""
 EVALUATING_NODES, INITIAL_ARRAYS = "flower.evaluating-nodes", "flower.initial-arrays"
 """Task parameters that are derived from the ServerApp: the size of the sample that evaluates, and ``node`` if a node provides the model."""
+WEIGHT_KEY = "flower.weighted-by"
+"""Task parameter with the ``weighted_by_key`` of stock FedAvg, unless it is one of `DEFAULT_WEIGHT_KEYS`. Sites approve it with the job."""
+DEFAULT_WEIGHT_KEYS = ("num-examples", "num_examples")
 RUN_ID, SERVER_ID, FIRST_NODE_ID = 1, 1, 2
 """A node's ID is its index plus `FIRST_NODE_ID`, because Flower reserves 1 for the server."""
 
@@ -80,7 +83,7 @@ class FlowerProject:
         """
         config = dict(self.defaults)
         for name, text in parameters.items():
-            if name.startswith(NODE_CONFIG) or name in {EVALUATING_NODES, INITIAL_ARRAYS}:
+            if name.startswith(NODE_CONFIG) or name in {EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY}:
                 continue
             if name not in config:
                 raise InvalidParameterError(name, text, ", ".join(config) or "none", "it is not in tool.flwr.app.config")

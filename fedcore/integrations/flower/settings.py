@@ -21,6 +21,8 @@ class ServerSettings:
     """Fraction and minimum number of the nodes that train."""
     evaluate: tuple[float, int] = (1.0, 0)
     accepts_failures: bool = True
+    weight_key: str | None = None
+    """The ``weighted_by_key`` of stock FedAvg, if it has one."""
     own_functions: str = ""
     """Names of the arguments of stock FedAvg with which the app aggregates metrics itself."""
     node_initializes: bool = False

@@ -42,6 +42,7 @@ def describe_strategy(strategy: Any, rounds: int, timeout: float | None) -> Serv
         train=samples["train"],
         evaluate=samples["evaluate"],
         accepts_failures=getattr(strategy, "accept_failures", True),
+        weight_key=getattr(strategy, "weighted_by_key", None),
         own_functions=" and ".join(filter(None, (own_function(strategy, method) for method in _FUNCTIONS))),
     )
 

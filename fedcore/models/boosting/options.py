@@ -5,11 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
+from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+_HISTOGRAMS = (
+    "boosting reveals every category, and histograms whose bins may hold a single record. No threshold applies, and secure aggregation "
+    "hides only the site, not the record"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +54,11 @@ class BoostingOptions:
         if not features.issuperset(options.categorical):
             raise InvalidParameterError("categorical", values["categorical"], "columns that are also in features, separated by commas")
         return options
+
+    @property
+    def disclosure(self) -> Disclosure:
+        """What the job reveals about a site's records."""
+        return Disclosure("detailed", (*self.features, self.target), _HISTOGRAMS)
 
     @property
     def numeric(self) -> list[str]:

@@ -16,6 +16,7 @@ from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations, read_description
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
 from fedcore.tables import as_categories, read_table, site_table
+from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
 from fedcore.tasks.methods import client_method
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 _MAX_AUC_CLASSES = 64
 
 
+@discloses(lambda parameters: BoostingOptions.parse(parameters).disclosure)
 @checked_by(lambda context: BoostingOptions.parse(context.parameters))
 class BoostingTask:
     """Answers the requests of `Boosting` from a site's table. docs/boosting.md lists its parameters.
@@ -48,11 +50,12 @@ class BoostingTask:
     Raises
     ------
     TaskSetupError
-        A column is absent, or has values that trees cannot use.
+        A column is absent or has values that trees cannot use, or the rules of the site's dataset do not allow the job.
     """
 
     def __init__(self, context: Context, table: pl.DataFrame | None = None) -> None:
         options = self._options = BoostingOptions.parse(context.parameters)
+        options.disclosure.enforce(context.dataset)
         table = read_table(site_table(context)) if table is None else table
         columns = {name: _read_column(table, name, options) for name in (*options.features, options.target)}
         target = columns[options.target]
@@ -184,23 +187,23 @@ class BoostingTask:
         Returns
         -------
         Evaluated
-            Pooled metrics.
+            Pooled metrics. The number of samples is not masked, so it counts all validation rows, whichever classes the model has.
         """
         rows = self._validation
         with _checking():
             rows.follow(weights)
         known = ~np.isnan(rows.target)
         target, margins = rows.target[known], rows.margins[known]
-        if not len(target):
+        if not len(rows):
             return Evaluated(0)
         if self._options.objective == "regression":
             errors = {"loss": metrics.mean((margins[:, 0] - target) ** 2), "rmse": metrics.rmse(target, margins)}
-            return Evaluated(len(target), errors | {"r2": metrics.r2(target, margins)})
+            return Evaluated(len(rows), errors | {"r2": metrics.r2(target, margins)})
         labels, logits = target.astype(np.int64), _log_probabilities(margins)
         scores = {"loss": metrics.mean(-logits[np.arange(len(labels)), labels]), "accuracy": metrics.accuracy(labels, logits)}
         if logits.shape[1] <= _MAX_AUC_CLASSES:
             scores["roc_auc"] = metrics.roc_auc(labels, logits, from_logits=True)
-        return Evaluated(len(labels), scores)
+        return Evaluated(len(rows), scores)
 
     def _count_names(self) -> Counter[tuple[int, str]]:
         columns = [self._training.columns[name] for name in self._options.named]

@@ -6,6 +6,7 @@ A job names ``fedcore.models.regression:task`` and ``fedcore.models.regression:s
 `settings`     the job's parameters
 `formula`      the grammar of formulas, and design matrices
 `rows`         a site's complete rows, and its disclosure thresholds
+`leverage`     declines sums that one person dominates
 `site`         the methods that a site answers
 `likelihoods`  their arithmetic
 `categories`   the union of the sites' categories, from sums
@@ -26,6 +27,7 @@ from fedcore.models.regression.settings import read_settings
 from fedcore.models.regression.site import RegressionTask
 from fedcore.strategy import chain
 from fedcore.tables import read_table, site_table
+from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
 
 if TYPE_CHECKING:
@@ -35,9 +37,10 @@ if TYPE_CHECKING:
 __all__ = ["strategy", "task"]
 
 
+@discloses(lambda parameters: read_settings(parameters).disclosure)
 @checked_by(lambda context: read_settings(context.parameters))
 def task(context: Context) -> RegressionTask:
-    """Create the task for this worker's table.
+    """Create the task for this worker's table. If the site's release log finds a risk, wait for approval.
 
     Parameters
     ----------
@@ -54,7 +57,7 @@ def task(context: Context) -> RegressionTask:
     InvalidParameterError
         The formula or another parameter is invalid.
     ValueError
-        The table cannot be read.
+        The table cannot be read, or the rules of the site's dataset do not allow the analysis.
     """
     return RegressionTask(read_table(site_table(context)), context)
 

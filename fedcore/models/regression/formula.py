@@ -58,15 +58,12 @@ class FormulaVariable:
 
     def columns(self) -> list[str]:
         """Return the names of the columns that it reads."""
+        return [part[1] for part in _walk(self.expression) if part[0] == "column"]
 
-        def walk(expression: Expression) -> Iterator[str]:
-            if expression[0] == "column":
-                yield expression[1]
-            elif expression[0] in _OPERATIONS:
-                for operand in expression[1:]:
-                    yield from walk(operand)
-
-        return list(walk(self.expression))
+    def steps(self) -> list[FormulaVariable]:
+        """Return the result of each operation on a column, from the variable itself to the innermost."""
+        parts = [FormulaVariable(self.name, part) for part in _walk(self.expression) if part[0] in _OPERATIONS]
+        return [part for part in parts if part.columns()]
 
     def evaluate(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[Any]:
         """Return the values, of shape (rows,). They and the columns are float64 or strings. Raise ValueError if text is misused."""
@@ -104,6 +101,10 @@ class ModelFormula:
         """Return all variables."""
         return [self.outcome, *filter(None, [self.time]), *self.predictors, *self.offsets, *self.strata]
 
+    def columns(self) -> list[str]:
+        """Return the names of the columns that it reads, each once."""
+        return list(dict.fromkeys(name for variable in self.variables() for name in variable.columns()))
+
     def terms(self) -> list[list[int]]:
         """Return the indexes of the predictors in each term. The intercept has none."""
         return [[int(index) for index in re.findall(r"v(\d+)", str(term))] for term in _expand(self.placeholders)]
@@ -137,6 +138,13 @@ class ModelFormula:
 
         names = [re.sub(r"v(\d+)(?:\[(?:T\.)?(\d+)\])?", restore, name) for name in matrix.columns]
         return names, np.ascontiguousarray(matrix.to_numpy(np.float64))
+
+
+def _walk(expression: Expression) -> Iterator[Expression]:
+    yield expression
+    if expression[0] in _OPERATIONS:
+        for operand in expression[1:]:
+            yield from _walk(operand)
 
 
 @lru_cache(maxsize=8)

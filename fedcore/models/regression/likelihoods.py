@@ -11,8 +11,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 Floats: TypeAlias = NDArray[np.float64]
-Derivatives: TypeAlias = tuple[float, Floats, Floats]
-"""The log-likelihood, its gradient of shape (parameters,), and its negative Hessian of shape (parameters, parameters)."""
+Derivatives: TypeAlias = tuple[float, Floats, Floats, list[Floats]]
+"""The log-likelihood, its gradient of shape (parameters,), its negative Hessian of shape (parameters, parameters), and the weights that the
+rows have in these, each of shape (rows,)."""
 
 
 def glm_derivatives(model: str, design: Floats, outcome: Floats, predictor: Floats) -> Derivatives:
@@ -33,14 +34,15 @@ def glm_derivatives(model: str, design: Floats, outcome: Floats, predictor: Floa
     else:
         weight = np.exp(predictor)
         residual, terms = outcome - weight, outcome * predictor - weight - gammaln(outcome + 1)
-    return float(terms.sum()), design.T @ residual, (design.T * weight) @ design
+    return float(terms.sum()), design.T @ residual, (design.T * weight) @ design, [weight]
 
 
 def cox_derivatives(design: Floats, time: Floats, event: Floats, predictor: Floats, strata: Iterable[NDArray[np.intp]]) -> Derivatives:
     """Return the derivatives of Cox's partial likelihood, with Efron's method for ties. A row is at risk up to and including its time.
 
     ``design`` is float64 of shape (rows, parameters); time, event (0 or 1) and the linear predictor are float64 of shape (rows,).
-    ``strata`` has the integer indexes of each stratum's rows.
+    ``strata`` has the integer indexes of each stratum's rows that are at risk at one of its events. A row's weights are its expected
+    number of events, and the variance of that number.
 
     References
     ----------
@@ -48,10 +50,8 @@ def cox_derivatives(design: Floats, time: Floats, event: Floats, predictor: Floa
     """
     size = design.shape[1]
     likelihood, gradient, information = 0.0, np.zeros(size), np.zeros((size, size))
-    for stratum in strata:
-        rows = stratum[time[stratum] >= time[stratum][event[stratum] == 1].min(initial=np.inf)]  # the others are in no risk set
-        if not len(rows):
-            continue
+    expected, variance = np.zeros((2, len(time)))
+    for rows in strata:
         # Shifts within a stratum cancel out, and these avoid overflow and cancellation.
         x, log_risk, died = design[rows] - design[rows].mean(0), predictor[rows] - predictor[rows].max(), event[rows] == 1
         risk = np.exp(log_risk)
@@ -68,4 +68,8 @@ def cox_derivatives(design: Floats, time: Floats, event: Floats, predictor: Floa
         likelihood += float(log_risk[died].sum() - np.log(total).sum())
         gradient += x[died].sum(0) - means.sum(0)
         information += (x.T * (risk * hazard)) @ x - means.T @ means
-    return likelihood, gradient, information
+        tied = np.bincount(deaths, share * (2 - share) / total**2, len(times))
+        squares = np.cumsum(np.bincount(deaths, 1 / total**2, len(times)))[slot] - died * tied[slot]
+        expected[rows], variance[rows] = risk * hazard, risk * hazard - risk**2 * squares
+    variance[variance < 1e-12 * expected] = 0  # rounding noise of a row that dominates its risk sets
+    return likelihood, gradient, information, [expected, variance]

@@ -24,6 +24,8 @@ _ROUNDING = 1e-14
 """Below this, a step that has stopped shrinking is rounding noise."""
 _FLAT = 1e-8
 """Below this, the likelihood no longer rises. If the coefficients still move, its maximum is at infinity."""
+_POISSON_STEPS = {1: 0.25, 2: 0.5}
+"""Lengths of the first steps. A full step overshoots at an outlier, whose rate then dominates the sums, so that its site declines."""
 _COLLINEAR = 1e-10
 """Share of a column's variance that the columns before it must leave unexplained."""
 
@@ -82,6 +84,8 @@ class Regression(PooledAnalysis):
             is_done = gain < _CONVERGED or bool(last and last["gain"] / 2 < gain < _ROUNDING)
         if is_done:
             return self._conclude(state, point + step, inverse, likelihood)
+        if self.settings.model == "poisson":
+            step *= _POISSON_STEPS.get(state["iterations"], 1)
         return state | {"point": point + step, "last": {"point": point, "objective": objective, "step": step, "gain": gain, "move": move}}
 
     def _names(self, levels: Any) -> list[str]:

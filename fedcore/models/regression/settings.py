@@ -7,15 +7,20 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedcore.models.regression.formula import ModelFormula, parse_formula
+from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
-from fedcore.tasks.task import RegressionLimits
+from fedcore.tasks.task import DatasetRules
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MODELS = ("linear", "logistic", "poisson", "cox", "kaplan-meier")
 _MAX_BINS = 5000
+_SURVIVAL_COUNTS = (
+    "survival curves reveal the number of events in each time bin, which may be 1. No threshold applies, and secure aggregation hides "
+    "only the site, not the record"
+)
 _EXAMPLES = {False: "a formula such as outcome ~ age + sex", True: "a formula such as Surv(time, event) ~ sex"}
 
 
@@ -28,13 +33,19 @@ class RegressionSettings:
     """The formula of the regression as ``fit``, and that of the Kaplan-Meier curves as ``curves``. Either may be absent."""
     times: tuple[float, ...]
     """The end of each time bin of the curves."""
-    limits: RegressionLimits
+    limits: DatasetRules
     """The thresholds of workers without a policy."""
+
+    @property
+    def disclosure(self) -> Disclosure:
+        """What the job reveals about a site's records."""
+        columns = tuple(dict.fromkeys(name for formula in self.formulas.values() for name in formula.columns()))
+        return Disclosure("detailed", columns, _SURVIVAL_COUNTS) if "curves" in self.formulas else Disclosure("aggregate", columns)
 
 
 def read_settings(values: Mapping[str, str]) -> RegressionSettings:
     """Return the settings in ``spec.task.parameters``. Raise `InvalidParameterError` if one is missing, unknown or invalid."""
-    parameters, default = Parameters(values), RegressionLimits()
+    parameters, default = Parameters(values), DatasetRules()
     model = parameters.choice("model", "", MODELS)
     is_survival = model in {"cox", "kaplan-meier"}
     text = parameters.text("formula", "")
@@ -50,9 +61,10 @@ def read_settings(values: Mapping[str, str]) -> RegressionSettings:
         except ValueError:
             raise InvalidParameterError("curves", group, "one variable that defines the groups, or 1 for a single curve") from None
     times = _read_times(parameters, values) if "curves" in formulas else ()
-    limits = RegressionLimits(
-        parameters.integer("minCategoryCount", default.min_category_count, at_least=1),
-        parameters.number("maxParameterRatio", default.max_parameter_ratio, above=0),
+    limits = DatasetRules(
+        min_count=1,
+        min_category_count=parameters.integer("minCategoryCount", default.min_category_count, at_least=1),
+        max_parameter_ratio=parameters.number("maxParameterRatio", default.max_parameter_ratio, above=0),
     )
     parameters.text("table", "")
     parameters.finish()

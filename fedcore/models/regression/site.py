@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedcore.models.categories import encode_categories
 from fedcore.models.regression.formula import CATEGORY_TABLE
+from fedcore.models.regression.leverage import ColumnSpace
 from fedcore.models.regression.likelihoods import cox_derivatives, glm_derivatives
 from fedcore.models.regression.rows import CompleteRows
 from fedcore.models.regression.settings import read_settings
+from fedcore.tables.statistics.releases import Release, ReleaseLog
 from fedcore.tasks.errors import DeclinedError
 from fedcore.tasks.methods import client_method
-from fedcore.tasks.task import RegressionLimits
 
 if TYPE_CHECKING:
     import polars as pl
@@ -32,20 +34,38 @@ class RegressionTask:
     def __init__(self, table: pl.DataFrame, context: Context) -> None:
         self._table = table
         self._settings = read_settings(context.parameters)
+        self._settings.disclosure.enforce(context.dataset)
         self._limits = asked = self._settings.limits
-        if (own := context.regression) is not None:  # a job can only tighten the thresholds of a policy
+        if (own := context.dataset) is not None:  # a job can only tighten the thresholds of a policy
             count = asked.min_category_count if "minCategoryCount" in context.parameters else 1
             ratio = asked.max_parameter_ratio if "maxParameterRatio" in context.parameters else np.inf
-            self._limits = RegressionLimits(max(own.min_category_count, count), min(own.max_parameter_ratio, ratio))
-        self._rows: dict[str, CompleteRows] = {}
+            self._limits = replace(
+                own, min_category_count=max(own.min_category_count, count), max_parameter_ratio=min(own.max_parameter_ratio, ratio)
+            )
         self._design: tuple[Any, NDArray[np.float64]] | None = None
+        self._space: ColumnSpace | None = None
+        self._rows: dict[str, CompleteRows] = {}
+        self._refusal = ""
+        releases, model, formulas = None if own is None else ReleaseLog.of(own), self._settings.model, self._settings.formulas
+        try:  # nothing is sent unless all formulas of the job pass the thresholds
+            rows = {part: CompleteRows(table, one, model, self._limits, has_policy=own is not None) for part, one in formulas.items()}
+            if "fit" in rows:
+                rows["fit"].design(rows["fit"].levels)
+            self._rows = rows
+        except DeclinedError as error:  # the first request raises it again, and the job then names all such sites
+            self._refusal = str(error)
+        key = b"" if releases is None else releases.secret()
+        self._checksums = {one: one.checksum(key) for one in self._rows.values()}
+        if releases is not None and self._rows:
+            part = "fit" if "fit" in formulas else "curves"
+            title, used = f"{model} model {context.parameters['formula']}", self._rows[part]
+            columns = dict.fromkeys(formulas[part].columns(), used.is_complete)
+            subgroups = [(name, np.flatnonzero(used.is_complete)[members]) for name, members in used.subgroups()]
+            releases.wait_for(Release.of_rows(title, context.data_dir, table, self._limits, columns, subgroups=subgroups), context.log)
 
     def samples(self) -> int:
-        """Return the number of complete rows, which a policy's ``data.minSamples`` limits. If the site will decline, count all rows."""
-        try:
-            return min(self._complete(part).count for part in self._settings.formulas)
-        except DeclinedError:  # the first request raises it again, and the job then names all such sites
-            return max(1, len(self._table))
+        """Return the number of complete rows, which a dataset's ``minSamples`` limits. If the site will decline, count all rows."""
+        return min((rows.count for rows in self._rows.values()), default=max(1, len(self._table)))
 
     @client_method
     def categories(self, weights: Weights, work: Work) -> Weights:
@@ -58,7 +78,7 @@ class RegressionTask:
             (index, category) for index, values in enumerate(rows.predictors) if rows.levels[index] for category in values.tolist()
         )
         table = encode_categories(counts, CATEGORY_TABLE, salt)
-        return _reply(rows, table=table, is_category=np.array([own is not None for own in (*rows.levels, None)], np.int64))
+        return self._reply(rows, table=table, is_category=np.array([own is not None for own in (*rows.levels, None)], np.int64))
 
     @client_method
     def column_sums(self, weights: Weights, work: Work) -> Weights:
@@ -68,32 +88,40 @@ class RegressionTask:
         """
         del weights
         rows, design = self._complete("fit"), self._matrix(work)
-        offset = np.exp(rows.offset.clip(max=200)) if self._settings.model == "poisson" else rows.offset
-        columns = np.column_stack([design, rows.outcome, offset])
-        return _reply(rows, sums=columns.sum(0), squares=(columns**2).sum(0))
+        columns = rows.summed(design)
+        return self._reply(rows, sums=columns.sum(0), squares=(columns**2).sum(0))
 
     @client_method
     def derivatives(self, weights: Weights, work: Work) -> Weights:
         """Return the log-likelihood and its derivatives at ``coefficients``, for the design minus ``center``.
 
         Both are float64 of shape (parameters,), as is the ``gradient``. ``information`` is the upper triangle of the negative Hessian. If
-        anything overflows, ``overflows`` is 1 and the rest is 0.
+        anything overflows, ``overflows`` is 1 and the rest is 0. A site declines instead, since that flag would let the organizer
+        search for its largest value.
         """
         rows, design, model = self._complete("fit"), self._matrix(work), self._settings.model
         size = design.shape[1]
         if any(np.shape(weights.get(name, ())) != (size,) for name in ("coefficients", "center")):
             raise DeclinedError("the request is malformed")
+        coefficients, center = (np.asarray(weights[name], np.float64) for name in ("coefficients", "center"))
         with np.errstate(all="ignore"):
-            design = design - weights["center"]
-            predictor = design @ weights["coefficients"] + rows.offset
+            centered = design - center
+            predictor = rows.offset + (centered @ coefficients if self._space is None else self._space.combine(coefficients, center))
             if model == "cox":
-                likelihood, gradient, information = cox_derivatives(design, rows.time, rows.outcome, predictor, rows.strata)
+                likelihood, gradient, information, shares = cox_derivatives(centered, rows.time, rows.outcome, predictor, rows.at_risk)
             else:
-                likelihood, gradient, information = glm_derivatives(model, design, rows.outcome, predictor)
+                likelihood, gradient, information, shares = glm_derivatives(model, centered, rows.outcome, predictor)
+        if self._space is not None and (model != "cox" or rows.at_risk):
+            used = np.concatenate(rows.at_risk) if model == "cox" else slice(None)
+            space = ColumnSpace(design[used], rows.people[used]) if model == "cox" else self._space
+            for share in shares:
+                space.check("the derivatives", share[used])
         sums = {"likelihood": np.array([likelihood]), "gradient": gradient, "information": information[np.triu_indices(size)]}
         if all((np.abs(values) < 1e300).all() for values in sums.values()):
-            return _reply(rows, **sums, overflows=np.array([0]))
-        return _reply(rows, **{name: np.zeros_like(values) for name, values in sums.items()}, overflows=np.array([1]))
+            return self._reply(rows, **sums, overflows=np.array([0]))
+        if rows.is_guarded:
+            raise DeclinedError("the derivatives overflow")
+        return self._reply(rows, **{name: np.zeros_like(values) for name, values in sums.items()}, overflows=np.array([1]))
 
     @client_method
     def survival_counts(self, weights: Weights, work: Work) -> Weights:
@@ -104,16 +132,11 @@ class RegressionTask:
         counts = np.zeros((2, len(levels[0]) if levels else 1, len(times)), np.int64)
         died = (rows.outcome == 1) & (rows.time <= times[-1])
         np.add.at(counts, (died.astype(int), groups[0] if groups else np.zeros(rows.count, int), np.searchsorted(times[:-1], rows.time)), 1)
-        return _reply(rows, counts=counts)
+        return self._reply(rows, counts=counts)
 
     def _complete(self, part: object) -> CompleteRows:
-        """Return the rows of one formula. Nothing is sent unless all formulas of the job pass the thresholds."""
-        if not self._rows:
-            model, formulas = self._settings.model, self._settings.formulas
-            rows = {name: CompleteRows(self._table, formula, model, self._limits) for name, formula in formulas.items()}
-            if "fit" in rows:
-                rows["fit"].design(rows["fit"].levels)
-            self._rows = rows
+        if self._refusal:
+            raise DeclinedError(self._refusal)
         if not isinstance(part, str) or part not in self._rows:
             raise DeclinedError("the job's parameters do not include what is requested")
         return self._rows[part]
@@ -121,9 +144,11 @@ class RegressionTask:
     def _matrix(self, work: Work) -> NDArray[np.float64]:
         levels = work.config.get("levels")
         if self._design is None or self._design[0] != levels:
-            self._design = levels, self._complete("fit").design(levels)
+            rows = self._complete("fit")
+            design = rows.design(levels)
+            self._design, self._space = (levels, design), ColumnSpace(design, rows.people) if rows.is_guarded else None
         return self._design[1]
 
-
-def _reply(rows: CompleteRows, **sums: NDArray[Any]) -> Weights:
-    return {"totals": np.array([rows.count, rows.dropped, rows.checksum, rows.checksum**2], np.int64), **sums}
+    def _reply(self, rows: CompleteRows, **sums: NDArray[Any]) -> Weights:
+        checksum = self._checksums[rows]
+        return {"totals": np.array([rows.count, rows.dropped, checksum, checksum**2], np.int64), **sums}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, needs_rollback
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import find_problem
@@ -19,16 +19,16 @@ from fedcore.metrics.statistic import Statistic
 from fedcore.privacy.secure_aggregation.encoding import EncodedUpdate, SecureCodec
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
 from fedcore.privacy.secure_aggregation.history import SumHistory
-from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Binning, Member, MemberState, Trust
 from fedcore.privacy.secure_aggregation.metrics import FAILURE, LARGEST_VALUE, METRIC, STATISTIC, TRAIN_LOSS, TRAIN_METRIC, name_statistic
 from fedcore.protocol.auth.keys import create_site_key, read_site_key
 from fedcore.protocol.cohort import NOBODY, ORGANIZER, SUM_FORMAT, SumContext, hash_share
-from fedcore.protocol.groups import explain_partial_sums, requires_all_members
+from fedcore.protocol.groups import decide_members
 from fedcore.protocol.messages import SumAnswer, SumStep, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
     from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
@@ -76,6 +76,8 @@ class SecureAggregationClient(Protection):
         self._other_code: set[tuple[int, str]] = set()
         self._metrics: dict[str, tuple[float, int] | Statistic] = {}
         """The metrics that the latest keys will mask, each as (value, samples) or as a statistic."""
+        self._eval_samples = 0
+        self._coarse = options.dataset is not None and options.dataset.disclosure != "detailed"
         self._sealed: tuple[tuple[int, str], UpdateReport, EncodedUpdate] | None = None
         """The update that the latest keys were made for, as ((round, base), report, update). These keys never mask another update."""
         self._model_sha256 = ""
@@ -96,19 +98,20 @@ class SecureAggregationClient(Protection):
         # A worker that distrusts the coordinator ignores the run ID here, so that claiming a new run does not erase its history of sums.
         terms = welcome.model_copy(update={"run_id": ""}).signed_terms if options.has_demands else self._terms
         self._history = SumHistory((options.site_dir or folder) / "sums.log", f"{terms} {welcome.index}")
+        workers = welcome.replicas if roster is None else len(roster)
         sites = {index: key for index, key in (roster or {}).items() if key not in {ORGANIZER, NOBODY}}
+        required = decide_members(options.members, sites, workers, welcome.masking.per_round)
+        if required.problem:
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, required.problem, cause=PublicCause.POLICY))
         trust = Trust(
-            welcome.replicas if roster is None else len(roster),
+            workers,
             max(options.minimum_cohort, welcome.masking.minimum_cohort),
             max(options.colluding if options.has_demands else 0, welcome.masking.colluding),
             roster,
             (welcome.masking.per_round, welcome.seed),
-            requires_all_members(options.members, len(set(sites.values()))),
+            required.everyone,
+            coarse=self._coarse,
         )
-        if trust.all_members:
-            owners = sites or {index: str(index) for index in range(trust.workers)}
-            if problem := explain_partial_sums(trust.workers, welcome.masking.per_round, owners):
-                raise WorkerExitError(ExitStatus(ExitReason.INVALID, problem, cause=PublicCause.POLICY))
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
         against = (
@@ -161,7 +164,7 @@ class SecureAggregationClient(Protection):
             else:
                 offer = self._member.offer(context, os.urandom(32), update.exponents, is_empty=update.is_empty)
         members = () if update is None else self._member.required_members(context)
-        answer = SumAnswer(offer=offer.model_copy(update={"code": self._code}), members=members)
+        answer = SumAnswer(offer=offer.model_copy(update={"code": self._code}), members=members, coarse=self._coarse or None)
         return Contribution(contribution.report.model_copy(update={"sum": answer}))
 
     def _follow_rollback(self, order: TaskOrder) -> None:
@@ -169,13 +172,8 @@ class SecureAggregationClient(Protection):
         number, rollbacks = order.round + (order.kind is TaskKind.EVALUATE), order.rollbacks or 0
         if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE} or not self._member.needs_rollback(self._run, number, rollbacks):
             return
-        name = f"{rollbacks}:{number}"
-        if self._approved_rollback not in {None, name}:
-            message = (
-                f"the coordinator asks to repeat the rounds from {number} on, after a lost checkpoint or a change of code. A second sum of "
-                f"a round may reveal more than one; if the organizer confirms the cause, start this worker with --approve-rollback {name}"
-            )
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.ROLLBACK))
+        if self._approved_rollback not in {None, f"{rollbacks}:{number}"}:
+            raise WorkerExitError(needs_rollback(rollbacks, number))
         self._member.roll_back(self._run, number, rollbacks)
         log_event("rolled_back", at="warning", round=number)
 
@@ -183,18 +181,19 @@ class SecureAggregationClient(Protection):
         """Drop the sealed update."""
         self._sealed = None
 
-    def withhold(self, report: UpdateReport) -> UpdateReport:
-        """Return a report without loss and metrics.
-
-        If the report offers keys, it lists the metrics' names and weights instead, and their values are kept for the masked sum.
-        """
+    def take_metrics(self, report: UpdateReport) -> UpdateReport:
+        """If the report offers keys, keep its metrics for the masked sum, and add their names and weights to it."""
         answer = report.sum
         if answer is not None and answer.offer is not None:
             self._metrics, failed = _name_metrics(report)
+            self._eval_samples = report.eval_samples
             weights = {name: own[1] if isinstance(own, tuple) else report.eval_samples for name, own in self._metrics.items()}
             answer = answer.model_copy(update={"metric_weights": weights | failed})
-        evaluation: dict[str, object] = {"metrics": {}, "statistics": {}, "failed_metrics": ()}
-        return report.model_copy(update=evaluation | {"train_loss": None, "train_metrics": {}, "train_failed_metrics": (), "sum": answer})
+        return report.model_copy(update={"sum": answer})
+
+    def summed_with(self, counted: Collection[int]) -> list[int]:
+        """Return those of the workers that are in the member list that this worker has verified."""
+        return self._member.included(counted)
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out a step of the protocol."""
@@ -235,9 +234,9 @@ class SecureAggregationClient(Protection):
                     return SumAnswer(shares=self._member.open(order.counted, order.signatures, order.encrypted_shares))
 
     def _mask_metrics(self, order: SumOrder) -> dict[str, str]:
-        masked = self._member.mask_metrics(self._metrics, order.holders)
+        masked = self._member.mask_metrics(self._metrics, order.holders, Binning(order.bins, order.eval_samples, self._eval_samples))
         if withheld := sorted(self._metrics.keys() - masked.keys()):
-            why = "too few organizations have them, or others than before for this global model"
+            why = "too few members have them (see members: all), or others than before for this global model, or their bins are too fine"
             log_event("metrics_withheld", names=", ".join(withheld), why=why)
         return masked
 

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from cryptography.exceptions import InvalidTag
 from pydantic import Field
 
+from fedcore.metrics.coarse import BIN_COUNTS, choose_bins, coarsen
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
 from fedcore.privacy.secure_aggregation.history import UPDATES, SumHistory
 from fedcore.privacy.secure_aggregation.keys import KEY_BYTES, Secret, coefficients, decrypt_share, derive, encrypt_share
 from fedcore.privacy.secure_aggregation.masks import Masks
-from fedcore.privacy.secure_aggregation.metrics import hide_metric, hide_statistic, name_sums
+from fedcore.privacy.secure_aggregation.metrics import hide_metric, hide_statistic, is_histogram, name_sums
 from fedcore.privacy.secure_aggregation.shamir import split
 from fedcore.protocol.auth.keys import is_signed, public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, NO_CHANGE, ORGANIZER, Hex, KeyOffer, SumCohort, SumContext, pack_exponents
@@ -70,7 +71,9 @@ class Trust:
     draw : (int or None, int)
         Number of workers that a round samples, if not all, and the job's seed.
     all_members : bool
-        Whether a sum of updates must include the whole group.
+        Whether each sum, of updates or of a metric, must include the whole group.
+    coarse : bool
+        Whether histograms of scores must have coarse bins.
     """
 
     workers: int
@@ -79,6 +82,7 @@ class Trust:
     roster: Mapping[int, str] | None = None
     draw: tuple[int | None, int] = (None, 0)
     all_members: bool = False
+    coarse: bool = False
 
     @property
     def min_organizations(self) -> int:
@@ -88,6 +92,18 @@ class Trust:
     def organizations(self, members: Iterable[KeyOffer]) -> list[str]:
         """Return the organization of each member."""
         return [ORGANIZER if (self.roster or {}).get(one.index) == ORGANIZER else one.signer for one in members]
+
+
+class Binning(NamedTuple):
+    """The coarse bins that the coordinator asks for. The first two fields are those of `fedcore.protocol.messages.SumOrder`."""
+
+    bins: Mapping[str, int]
+    eval_samples: Mapping[int, int]
+    own_samples: int
+    """The validation samples that this worker has offered."""
+
+
+_FINE = Binning({}, {}, 0)
 
 
 class _Received(NamedTuple):
@@ -160,9 +176,12 @@ class Member:
         state = self._state
         self._keep(signed="", signed_rounds={**state.signed_rounds, run: round_number - 1}, rollbacks={**state.rollbacks, run: rollbacks})
 
-    def required_members(self, context: SumContext) -> tuple[int, ...]:
-        """Return the exact set of members that this worker requires in a sum, or an empty tuple if any large enough set will do."""
-        return self._history.members(context.base) or (tuple(self._group(context)) if self._trust.all_members else ())
+    def required_members(self, context: SumContext, what: str = UPDATES) -> tuple[int, ...]:
+        """Return the exact set of members that this worker requires in a sum, or an empty tuple if any large enough set will do.
+
+        ``what`` is the sum's name in the `SumHistory`: the updates, or a metric.
+        """
+        return self._history.members(context.base, what) or (tuple(self._group(context)) if self._trust.all_members else ())
 
     def offer(self, context: SumContext, root: bytes, exponents: Sequence[int] | None = None, *, is_empty: bool = False) -> KeyOffer:
         """Generate keys for a sum. ``root`` must be 32 fresh random bytes. Without an update's ``exponents``, they mask only metrics.
@@ -199,23 +218,43 @@ class Member:
         }
         return encrypted, sign(self._key, cohort.shares_text(self._index, encrypted))
 
-    def mask_metrics(self, metrics: Mapping[str, tuple[float, int] | Statistic], holders: Mapping[str, Collection[int]]) -> dict[str, str]:
+    def mask_metrics(
+        self, metrics: Mapping[str, tuple[float, int] | Statistic], holders: Mapping[str, Collection[int]], binning: Binning = _FINE
+    ) -> dict[str, str]:
         """Mask each metric with the pairwise masks of its other holders. A metric is given as (value, weight), or as a statistic.
 
-        Call it after `share`. A metric is left out if its holders are too few to hide it, or differ from those of an earlier sum for the
-        same global model.
+        Call it after `share`. A metric is left out if its holders are too few to hide it or are not the `required_members`, or if its
+        bins are too fine.
         """
         cohort, masked = self._cohort, {}
         sums: dict[str, tuple[int, ...]] = {}
         for name, what in sorted(name_sums(metrics).items(), key=lambda item: -len(holders.get(item[0], ()))):
             among, own = tuple(sorted(set(holders.get(name, ())))), metrics[name]
             is_hidden = {self._index} <= set(among) <= cohort.by_index.keys() and self._count(among) >= self._trust.min_organizations
-            if is_hidden and (sums.get(what) or self._history.members(cohort.context.base, what)) in {(), among}:
-                purpose = f"metric {cohort.digest} {','.join(map(str, among))} {name}"
-                keys = self._by_sign({i: self._common("encryption", cohort.by_index[i], purpose) for i in among if i != self._index})
-                masked[name], sums[what] = hide_metric(*own, *keys) if isinstance(own, tuple) else hide_statistic(own, *keys), among
+            if not is_hidden or (sums.get(what) or self.required_members(cohort.context, what)) not in {(), among}:
+                continue
+            purpose = f"metric {cohort.digest} {','.join(map(str, among))} {name}"
+            if is_histogram(name) and not isinstance(own, tuple):
+                if self._trust.coarse and not self._is_coarse(name, among, binning):
+                    continue
+                if (bins := binning.bins.get(name, 0)) in BIN_COUNTS:
+                    counts = ",".join(str(binning.eval_samples.get(index, 0)) for index in among)
+                    own, purpose = coarsen(own, bins), f"bins {bins} {counts} {purpose}"
+            keys = self._by_sign({i: self._common("encryption", cohort.by_index[i], purpose) for i in among if i != self._index})
+            masked[name], sums[what] = hide_metric(*own, *keys) if isinstance(own, tuple) else hide_statistic(own, *keys), among
         self._history.add(cohort.context.base, sums)
         return masked
+
+    def _is_coarse(self, name: str, holders: Sequence[int], binning: Binning) -> bool:
+        """Return whether the sites' counts justify a histogram's bins.
+
+        Each site checks only its own count. The masks depend on all counts, so they cancel only if every holder was told the same.
+        """
+        counts = [binning.eval_samples.get(index, 0) for index in holders]
+        sites = self._trust.organizations(self._cohort.by_index[index] for index in holders)
+        most = choose_bins((site, count) for site, count in zip(sites, counts, strict=True) if site != ORGANIZER)
+        bins = binning.bins.get(name, 0)
+        return bins in BIN_COUNTS and bins <= most and binning.eval_samples.get(self._index, 0) <= binning.own_samples
 
     def _by_sign(self, common: Mapping[int, bytes]) -> tuple[list[bytes], list[bytes]]:
         """Split this worker's pairwise keys into those whose masks it adds and those whose masks it subtracts."""
@@ -243,6 +282,10 @@ class Member:
         added, subtracted = self._by_sign({one.index: self._common("pair", one, purpose) for one in self._others})
         return exponents, Masks([self._secret("own").derive(purpose), *added], subtracted)
 
+    def included(self, counted: Collection[int]) -> list[int]:
+        """Return the members among the workers that the coordinator says it has counted."""
+        return sorted(self._cohort.by_index.keys() & counted)
+
     def agree(self, counted: Collection[int]) -> str:
         """Sign the list of members whose updates are included. At most one list is ever signed per round."""
         cohort = self._cohort
@@ -254,7 +297,7 @@ class Member:
                     Violation.SMALL_SUM,
                     f"{organizations} organizations would be included; this worker requires {self._trust.min_organizations}",
                 )
-            included = cohort.by_index.keys() & counted
+            included = self.included(counted)
             self._refuse_other_members(cohort.context, included)
             if not self._state.is_empty:
                 self._history.add(cohort.context.base, {UPDATES: included})

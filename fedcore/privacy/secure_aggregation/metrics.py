@@ -13,7 +13,7 @@ import hashlib
 from typing import TYPE_CHECKING
 
 from fedcore.metrics.kinds import KINDS
-from fedcore.metrics.statistic import Statistic
+from fedcore.metrics.statistic import Statistic, reveals_scores
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -53,6 +53,11 @@ def name_statistic(name: str, statistic: Statistic) -> str:
 def metric_name(summed: str) -> str:
     """Return the name that the task gave to a statistic."""
     return summed.split("/", 2)[2]
+
+
+def is_histogram(summed: str) -> bool:
+    """Return whether this is the name of a histogram of scores."""
+    return summed.startswith(STATISTIC) and reveals_scores(summed.removeprefix(STATISTIC))
 
 
 def name_sums(names: Collection[str]) -> dict[str, str]:

@@ -244,7 +244,10 @@ class SecureRounds(RoundProtocol):
         self.state.enter(Stage.SUMMING, now)
 
     def _begin_sum(self, offers: Mapping[int, SumAnswer]) -> None:
-        self.sum = SecureSum.begin(self._groups, self.context, offers, self.state.spec.security.secure_aggregation.colluding)
+        spec = self.state.spec
+        self.sum = SecureSum.begin(self._groups, self.context, offers, spec.security.secure_aggregation.colluding)
+        if (spec.workers.sites and spec.task.disclosure != "detailed") or any(answer.coarse for answer in offers.values()):
+            self.sum.use_coarse_bins(spec.workers.site_slots or offers)  # the organizer's own records hide nobody from the organizer
 
     @property
     def members(self) -> Collection[int] | None:

@@ -30,8 +30,9 @@ from enum import Enum, auto
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from fedcore.metrics.coarse import choose_bins
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
-from fedcore.privacy.secure_aggregation.metrics import FAILURE, STATISTIC, unmask_metric, unmask_statistic
+from fedcore.privacy.secure_aggregation.metrics import FAILURE, STATISTIC, is_histogram, unmask_metric, unmask_statistic
 from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.auth.keys import is_signed
 from fedcore.protocol.cohort import SumCohort, hash_share
@@ -113,6 +114,10 @@ class SecureSum:
     shares: dict[int, dict[int, str]] = field(default_factory=dict)
     opened: list[int] = field(default_factory=list)
     """Numbers of the groups whose shares suffice to reconstruct their members' secrets."""
+    bins: dict[str, int] = field(default_factory=dict)
+    """The number of coarse bins of each histogram of scores."""
+    eval_samples: dict[int, int] = field(default_factory=dict)
+    """The counts from which they were chosen, by index."""
 
     @classmethod
     def begin(cls, groups: Iterable[WorkerGroup], context: SumContext, offers: Mapping[int, SumAnswer], colluding: int) -> SecureSum:
@@ -135,6 +140,15 @@ class SecureSum:
             cohort = SumCohort(context=context, threshold=max(group.threshold, demanded), members=members)
             parts.append(GroupSum(group, cohort, hidden, needs_all, failures))
         return cls(parts)
+
+    def use_coarse_bins(self, indexes: Collection[int]) -> None:
+        """Choose bins from the validation samples of these workers. All groups get the same, because their histograms are added up."""
+        for part in self.parts:
+            for name in filter(is_histogram, part.metric_weights):
+                counts = {index: count for index, count in part.metric_weights[name].items() if index in indexes}
+                bins = choose_bins((part.cohort.by_index[index].signer, count) for index, count in counts.items())
+                self.bins[name] = min(bins, self.bins.get(name, bins))
+                self.eval_samples |= counts
 
     @property
     def members(self) -> set[int]:
@@ -189,6 +203,8 @@ class SecureSum:
             counted=part.among(self.counted),
             signatures={one: self.signatures[one] for one in part.among(self.signatures)} if step is SumStep.OPEN else {},
             holders={name: tuple(holders) for name, holders in part.metric_weights.items()} if step is SumStep.SHARE else {},
+            bins=self.bins if step is SumStep.SHARE else {},
+            eval_samples={one: self.eval_samples[one] for one in part.among(self.eval_samples)} if step is SumStep.SHARE else {},
         )
 
     def take(self, index: int, answer: SumAnswer) -> bool:

@@ -1,8 +1,8 @@
-"""The statistics that a site has released, across all its jobs.
+"""The statistics and regressions that a site has released about a dataset, across all its jobs.
 
-Two summaries that each pass every threshold can differ by one person, whose values their difference reveals (a differencing attack). No
-rule recognizes all such pairs. So a site makes one release on its own and repeats it freely, but any other needs a person's approval. The
-log covers all tables of the site, because a new export of the same people may have any name.
+Two answers that each pass every threshold can differ by one person, whose values their difference reveals (a differencing attack). No rule
+recognizes all such pairs. So a site releases statistics once on its own and repeats them freely, but any others need a person's approval.
+Regressions and the first statistics need it only if they seem to differ from an earlier release by a few people.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import secrets
 import time
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, TypeAlias
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -23,16 +24,20 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore.tables import as_categories
 from fedcore.tables.statistics.question import Question  # noqa: TC001 - pydantic reads the annotations
-from fedcore.tables.statistics.summary import Summary, identify_people
+from fedcore.tables.statistics.summary import Summary, has_value, identify_people
+from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     import polars as pl
     from numpy.typing import NDArray
 
-    from fedcore.tasks.task import StatisticsPolicy
+    from fedcore.tasks.task import DatasetRules
+
+_Sketch: TypeAlias = tuple[int, ...]
+"""The number of people in each bucket of a hash. Sketches never leave the site."""
 
 _BUCKETS = 1024
 _LOOK_SECONDS = 0.5
@@ -41,7 +46,7 @@ _RELEASED, _PENDING = ".json", ".pending"
 
 
 class Release(BaseModel):
-    """A summary that a site has released, or that waits for approval."""
+    """Statistics or a regression that a site has released, or that waits for approval."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True)
 
@@ -49,73 +54,144 @@ class Release(BaseModel):
     """When it was computed."""
     data: str
     """Path of the table."""
+    title: str
+    people: int
     min_count: int
-    question: Question
-    summary: Summary
-    sketches: dict[str, tuple[int, ...]]
-    """For each described column, the number of people in each bucket of a hash of their values. They never leave the site."""
+    sketches: dict[str, _Sketch]
+    """For each column, of the values that were used. They compare different exports, but can underestimate the difference."""
+    table: str
+    """Hash of the whole table. If two releases have the same, their row numbers can be compared instead."""
+    rows: dict[str, _Sketch]
+    """For each column, of the numbers of the rows that were used."""
+    subgroups: list[tuple[str, _Sketch]]
+    """The same for each side of a formula's comparisons."""
+    question: Question = {}
+    summary: Summary | None = None
+    """None for a regression."""
 
     @classmethod
-    def of(cls, path: Path, table: pl.DataFrame, policy: StatisticsPolicy, question: Question, summary: Summary) -> Self:
+    def of_rows(
+        cls,
+        title: str,
+        path: Path | None,
+        table: pl.DataFrame,
+        rules: DatasetRules,
+        columns: Mapping[str, NDArray[np.bool_]],
+        *,
+        subgroups: Sequence[tuple[str, NDArray[np.intp]]] = (),
+    ) -> Self:
+        """Return the release of sums. ``columns`` marks their rows, as bool of shape (rows,); ``subgroups`` have integer row numbers."""
+        people, numbers = identify_people(table, rules.person), _hash(map(str, range(len(table))))
+        return cls(
+            at=datetime.now(UTC),
+            data="a table" if path is None else str(path.absolute()),
+            title=" ".join(title.split()),
+            people=max((len(np.unique(people[used])) for used in columns.values()), default=0),
+            min_count=rules.min_count,
+            sketches={name: _sketch(_hash(as_categories(table[name].filter(used))), people[used]) for name, used in columns.items()},
+            table=hashlib.sha256(table.hash_rows().to_numpy().tobytes() + people.tobytes()).hexdigest(),
+            rows={name: _sketch(numbers[used], people[used]) for name, used in columns.items()},
+            subgroups=[(name, _sketch(numbers[used], people[used])) for name, used in subgroups],
+        )
+
+    @classmethod
+    def of(cls, path: Path, table: pl.DataFrame, rules: DatasetRules, question: Question, summary: Summary) -> Self:
         """Return the release of a table's summary."""
-        people = identify_people(table, policy.person)
-        sketches = {name: _sketch(table[name], people) for name, column in summary.columns.items() if column.count}
-        now = datetime.now(UTC)
-        return cls(at=now, data=str(path.absolute()), min_count=policy.min_count, question=question, summary=summary, sketches=sketches)
+        columns = {name: has_value(table[name]) for name, column in summary.columns.items() if column.count}
+        release = cls.of_rows(f"statistics of {', '.join(question)}", path, table, rules, columns)
+        return release.model_copy(update={"question": question, "summary": summary})
 
     @property
     def id(self) -> str:
-        """Hash of the question and its answer."""
-        return hashlib.sha256(json.dumps([self.question, self.summary.model_dump()], sort_keys=True).encode()).hexdigest()[:32]
+        """Hash of the question and its answer, or of a regression and its values."""
+        content = [self.title, self.sketches] if self.summary is None else [self.question, self.summary.model_dump()]
+        return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:32]
 
     def risks(self, earlier: Sequence[Release]) -> list[str]:
-        """Return a warning for each column whose statistics differ from those of an earlier release by only a few people."""
-        warnings = []
-        for other in earlier:
-            for name in [name for name in self.sketches if name in other.sketches]:
-                change = np.subtract(self.sketches[name], other.sketches[name])
-                people = max(change.clip(min=0).sum(), -change.clip(max=0).sum())  # a lower bound, because changes in a bucket may cancel
-                asked_alike = self.question[name] == other.question[name] and self.min_count == other.min_count
-                own, others = (one.summary.columns[name].model_copy(update={"missing": 0}) for one in (self, other))
-                if 0 < people < self.min_count or (not people and asked_alike and own != others):
-                    since = f"the release of {other.at:%Y-%m-%d %H:%M} UTC"
-                    warnings.append(f"{name}: since {since}, fewer than {self.min_count} people seem to have new or changed values")
-        return warnings
+        """Return a warning for each column or subgroup that differs from an earlier release by only a few people."""
+        return [
+            f"{name}: it seems to differ from the release of {other.at:%Y-%m-%d %H:%M} UTC by fewer than {self.min_count} people"
+            for other in earlier
+            for name in dict.fromkeys(self._near(other))
+        ]
+
+    def _near(self, other: Release) -> Iterator[str]:
+        own, others = (self.rows, other.rows) if self.table == other.table else (self.sketches, other.sketches)
+        for name in [name for name in own if name in others]:
+            people = _difference(own[name], others[name])
+            if 0 < people < self.min_count or (not people and self._answers_differ(other, name)):
+                yield name
+        if self.table == other.table:
+            for name, sketch in self.subgroups:
+                if 0 < min((_difference(sketch, known) for _, known in other.subgroups), default=0) < self.min_count:
+                    yield name
+
+    def _answers_differ(self, other: Release, name: str) -> bool:
+        if self.summary is None or other.summary is None:
+            return False
+        own, others = (summary.columns[name].model_copy(update={"missing": 0}) for summary in (self.summary, other.summary))
+        return self.question[name] == other.question[name] and self.min_count == other.min_count and own != others
 
 
-def _sketch(column: pl.Series, people: NDArray[np.int64]) -> tuple[int, ...]:
-    """Count people by a hash of all their values. It ignores their IDs, which may be drawn anew for each export."""
-    owners, texts = people[column.is_not_null().to_numpy()], as_categories(column.drop_nulls())
-    hashes = np.zeros(people.max() + 1, np.uint64)
-    np.add.at(hashes, owners, np.fromiter((xxh3_64_intdigest(text.encode()) for text in texts), np.uint64, len(texts)))
-    return tuple(np.bincount((hashes[np.unique(owners)] % _BUCKETS).astype(np.int64), minlength=_BUCKETS).tolist())
+def _hash(texts: Iterable[str]) -> NDArray[np.uint64]:
+    return np.fromiter((xxh3_64_intdigest(text.encode()) for text in texts), np.uint64)
+
+
+def _sketch(hashes: NDArray[np.uint64], people: NDArray[np.int64]) -> _Sketch:
+    """Count people by the sum of their rows' hashes. It ignores their IDs, which may be drawn anew for each export."""
+    sums = np.zeros(people.max(initial=0) + 1, np.uint64)
+    np.add.at(sums, people, hashes)
+    return tuple(np.bincount((sums[np.unique(people)] % _BUCKETS).astype(np.int64), minlength=_BUCKETS).tolist())
+
+
+def _difference(one: _Sketch, other: _Sketch) -> int:
+    """Return the number of people who differ. It is a lower bound, because changes in a bucket may cancel."""
+    change = np.subtract(one, other)
+    return int(max(change.clip(min=0).sum(), -change.clip(max=0).sum()))
 
 
 class ReleaseLog:
-    """The folder ``releases`` in a site's directory, with a file for each release."""
+    """The folder ``releases/DATASET`` in a site's directory, with a file for each release."""
 
-    def __init__(self, site_dir: Path) -> None:
-        self._site_dir = site_dir
-        self._folder = site_dir / "releases"
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._site_dir = folder.parent.parent
+        self.dataset = folder.name
+
+    @classmethod
+    def of(cls, rules: DatasetRules) -> Self:
+        """Return the log of a dataset. Raise `TaskSetupError` if the worker has nowhere to keep it."""
+        if rules.releases is None:
+            raise TaskSetupError("the worker needs --site-dir, a directory that remembers the site's releases across all jobs")
+        return cls(rules.releases)
+
+    @classmethod
+    def of_site(cls, site_dir: Path) -> list[Self]:
+        """Return the logs of all datasets of a site."""
+        return [cls(folder) for folder in sorted((site_dir / "releases").glob("*/"))]
+
+    def secret(self) -> bytes:
+        """Return random bytes that stay the same, and never leave the site."""
+        file = self._folder / "secret"
+        with self._locked():
+            if not file.exists():
+                self._write(file, secrets.token_hex())
+            return file.read_bytes()
 
     def wait_for(self, release: Release, log: Callable[[str], None]) -> None:
-        """Return when the release may leave the site and is recorded: at once if it is the first or a repetition, else after approval."""
-        self._site_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        """Return when the release may leave the site and is recorded: at once, or after approval if it needs that."""
         name = release.id
         released = self._folder / f"{name}{_RELEASED}"
         with self._locked():
             if released.exists():
                 return
-            is_first = not any(self._folder.glob(f"*{_RELEASED}"))
-            write_atomically(released if is_first else released.with_suffix(_PENDING), release.model_dump_json(), mode=0o600)
-            sync_directory(self._folder)
-            sync_directory(self._site_dir)
-            if is_first:
+            if not self._needs_approval(release):
+                self._write(released, release.model_dump_json())
                 return
+            self._write(released.with_suffix(_PENDING), release.model_dump_json())
             waiting = lock_file(self._folder / f".{name}.lock")
         try:
-            log(f"these statistics differ from earlier ones, and wait for approval: fedcore site release --state-dir {self._site_dir}")
+            log(f"this release differs from earlier ones, and waits for approval: fedcore site release --state-dir {self._site_dir}")
             while not released.exists():
                 time.sleep(_LOOK_SECONDS)
                 if waiting is None:  # another worker waits for the same release, and may have ended since
@@ -149,9 +225,23 @@ class ReleaseLog:
             (self._folder / f"{release.id}{_PENDING}").unlink(missing_ok=True)
             sync_directory(self._folder)
 
+    def _needs_approval(self, release: Release) -> bool:
+        try:
+            earlier = self.released()
+        except ValueError:  # `fedcore site release` names the damaged file
+            return True
+        return bool(release.risks(earlier)) or (release.summary is not None and any(one.summary is not None for one in earlier))
+
+    def _write(self, file: Path, text: str) -> None:
+        write_atomically(file, text, mode=0o600)
+        for folder in self._folder, self._folder.parent, self._site_dir:
+            sync_directory(folder)
+
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Keep the site's other processes out, so that two jobs cannot both make the first release."""
+        for folder in self._site_dir, self._folder.parent, self._folder:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = lock_file(self._folder / ".lock", _LOCK_SECONDS)
         if descriptor is None:
             raise TimeoutError(f"another process does not release {self._folder}")

@@ -140,15 +140,19 @@ def identify_people(table: pl.DataFrame, person: str | None) -> NDArray[np.int64
     return as_categories(table[person]).str.strip_chars().rank("dense").fill_null(0).to_numpy().astype(np.int64)
 
 
+def has_value(column: pl.Series) -> NDArray[np.bool_]:
+    """Return which rows a summary uses, as bool of shape (rows,)."""
+    is_used = column.cast(float).abs() <= _LARGEST if column.dtype.is_float() else column.is_not_null()
+    return is_used.fill_null(value=False).to_numpy()
+
+
 def _summarize_column(column: pl.Series, people: NDArray[np.int64], min_count: int, asked: Kind | None) -> ColumnSummary:
     import polars as pl
 
     dtype = column.dtype
     kind: Literal["number", "date", "category", "text"] = "text"
-    if dtype.is_float():
-        column = column.set(~(column.cast(pl.Float64).abs() <= _LARGEST).fill_null(value=False), None)
-    is_present = column.is_not_null().to_numpy()
-    present, owners = column.drop_nulls(), people[is_present]
+    is_present = has_value(column)
+    present, owners = column.filter(is_present), people[is_present]
     if _distinct(owners) < min_count:
         return _suppressed(f"fewer than {min_count} people have a value")
     if _is_dominated(owners, np.ones(len(owners)), min_count):
@@ -170,7 +174,7 @@ def _summarize_column(column: pl.Series, people: NDArray[np.int64], min_count: i
 
     if kind == "category":
         return _summarize_categories(as_categories(present), owners, people[~is_present], min_count, declared)
-    counts = ColumnSummary(kind=kind, count=len(present), missing=column.null_count())
+    counts = ColumnSummary(kind=kind, count=len(present), missing=len(column) - len(present))
     return counts if kind == "text" else _summarize_numbers(counts, present.cast(pl.Float64).to_numpy(), owners, min_count)
 
 
@@ -178,7 +182,7 @@ def _summarize_numbers(counts: ColumnSummary, values: NDArray[np.float64], peopl
     order = np.lexsort((people, values))
     values, people = values[order] + 0.0, people[order]  # adding zero turns -0.0 into 0.0
     levels, codes, rows = np.unique(values, return_inverse=True, return_counts=True)
-    holders = _count_holders(codes, people)
+    holders = count_holders(codes, people)
     is_common = holders >= min_count
     is_rare = ~is_common[codes]
     if _is_almost_constant(codes, people, min_count):
@@ -244,7 +248,7 @@ def _summarize_categories(
     names, codes = texts.unique().sort().to_list(), texts.rank("dense").to_numpy().astype(np.int64) - 1
     if _is_almost_constant(codes, people, min_count):
         return _suppressed("it is constant or almost constant")
-    holders, rows = _count_holders(codes, people), np.bincount(codes)
+    holders, rows = count_holders(codes, people), np.bincount(codes)
     is_shown = (holders >= min_count) & np.array([name != OTHERS for name in names])
     hidden = without_value if _distinct(without_value) < min_count else without_value[:0]
     # Secondary suppression: the total would reveal a small remainder, so the smallest category joins it. Which categories the job asks for
@@ -268,15 +272,15 @@ def _distinct(people: NDArray[np.int64]) -> int:
     return int(np.count_nonzero(np.bincount(people)))
 
 
-def _count_holders(codes: NDArray[Any], people: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the number of people who have each code."""
+def count_holders(codes: NDArray[Any], people: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the number of people who have each code, as int64 of shape (codes,). Both arguments are integers of shape (rows,)."""
     stride = people.max() + 1
     return np.bincount(np.unique(codes * stride + people) // stride)
 
 
 def _is_almost_constant(codes: NDArray[Any], people: NDArray[np.int64], min_count: int) -> bool:
     """Return whether too few people differ from the most common value. If none does, the column reveals everyone's value."""
-    holders = _count_holders(codes, people)
+    holders = count_holders(codes, people)
     return bool(min_count > 1 and holders.max() > 1 and _distinct(people[codes != holders.argmax()]) < min_count)
 
 

@@ -258,3 +258,14 @@ def test_statistics_that_overlap_have_one_set_of_holders(masking):
     masking.restart(0)
     masking.exchange(masking.cohort(context(2)))
     assert masking.all[0].mask_metrics(own, {recall: range(3)}) == {}
+
+
+@pytest.mark.parametrize("exponents", [AGREED, None], ids=["round", "final-evaluation"])
+@pytest.mark.parametrize(("all_members", "holders", "is_sent"), [(True, 4, True), (True, 3, False), (False, 3, True)])
+def test_a_metric_without_one_member_when_all_are_required(exponents, all_members, holders, is_sent):
+    """The difference from the sum of all four, for a model that differs in one bit, would be the values of the fourth."""
+    members = Members(4, all_members=all_members)
+    offers = [member.offer(context(), members.random.randbytes(32), exponents) for member in members.all][: 4 if exponents else holders]
+    members.exchange(make_cohort(context(), offers, members.trust).model_copy(update={"threshold": len(offers)}))
+    own = {"loss": (0.5, 10), name_statistic("f1", f1 := metrics.f1([0, 1], [1, 1])): f1}
+    assert set(members.all[0].mask_metrics(own, dict.fromkeys(own, range(holders)))) == (set(own) if is_sent else set())

@@ -112,8 +112,9 @@ def timed_training():
         yield bases
 
 
-def run_script(text, scenario, folder):
-    """Run a script as a job in an empty folder."""
+@contextmanager
+def script_threads(text, folder):
+    """Write a script to ``train.py`` in a folder, and let workers start it as a thread. Yield the `Outcome`."""
     (folder / "train.py").write_text(text)
     outcome, threads, code = Outcome(), [], compile(text, "train.py", "exec")
 
@@ -145,11 +146,16 @@ def run_script(text, scenario, folder):
         for replacement in replacements:
             stack.enter_context(patch.object(*replacement))
         stack.enter_context(chdir(folder))
-        stack.enter_context(timed_training())
         try:
-            outcome.record = run_job(scenario, folder)
+            yield outcome
         finally:
             for thread in threads:
                 thread.kill()
                 thread.wait()
+
+
+def run_script(text, scenario, folder):
+    """Run a script as a job in an empty folder."""
+    with script_threads(text, folder) as outcome, timed_training():
+        outcome.record = run_job(scenario, folder)
     return outcome

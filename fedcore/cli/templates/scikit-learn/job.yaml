@@ -7,6 +7,7 @@ spec:
   rounds: 7                        # two for the scaler, the others for the classifier
   task:
     entrypoint: task:task          # the function task in task.py
+    disclosure: aggregate          # tells sites that its methods return only sums over all rows
   strategy:
     entrypoint: task:strategy      # the chain at the end of task.py
     methods: [mean, variance, train]

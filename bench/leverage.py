@@ -1,0 +1,107 @@
+"""Count the ordinary regressions that sites decline: ``python -m bench leverage [--heart FOLDER]``.
+
+Each fit runs in one process, first without a policy and then with a dataset's default rules. Only those that succeed without a policy
+count. The generated ones have three sites of 40 to 400 people, 2 to 5 skewed predictors, a binary one, and a factor with a rare level.
+"""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import polars as pl
+
+from fedcore.models.regression import strategy
+from fedcore.models.regression.site import RegressionTask
+from fedcore.strategy import StrategyError, run_in_process
+from fedcore.tables import read_table
+from fedcore.tasks import Context, DatasetRules, DeclinedError
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+_MODELS = ("linear", "logistic", "poisson", "cox")
+
+
+def measure_leverage(fits: int, heart: Path | None = None, first_seed: int = 0) -> dict[str, Any]:
+    """Return the reason for each declined fit, and the largest change of a coefficient or standard error in the others."""
+    results: dict[str, float | str] = {}
+    seeds = itertools.count(first_seed)
+    while len(results) < fits:
+        tables, parameters = _generate(seed := next(seeds))
+        with suppress(DeclinedError, StrategyError):
+            results[f"{seed} {parameters['model']}"] = _compare(tables, parameters)
+    return {
+        "bench": "leverage",
+        "fits": fits,
+        "declined": {name: result for name, result in results.items() if isinstance(result, str)},
+        "largest_change": max(result for result in results.values() if isinstance(result, float)),
+        "heart": None if heart is None else _compare_heart(heart),
+    }
+
+
+def _compare_heart(source: Path) -> dict[str, float | str]:
+    from bench.regression import FITS, copy_heart
+
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+        names = copy_heart(source, Path(folder))
+        tables = [read_table(f"{folder}/site-{index}.csv") for index, name in enumerate(names) if name != "switzerland"]
+    return {
+        model: _compare(tables, {"model": model, "formula": f"{outcome} ~ {terms}"})
+        for name, (model, outcome, terms) in FITS.items()
+        if name.startswith("heart")
+    }
+
+
+def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | str:
+    def fit(*, has_policy: bool) -> NDArray[np.float64]:
+        with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+            tasks = []
+            for index, table in enumerate(tables):
+                rules = DatasetRules(releases=Path(folder, "releases", str(index))) if has_policy else None
+                tasks.append(RegressionTask(table, Context(index, len(tables), 0, parameters, state_dir=Path(folder), dataset=rules)))
+            weights = run_in_process(strategy, tasks, rounds=50, task_parameters=parameters).weights
+        return np.append(weights["coefficients"], np.sqrt(np.diag(weights["covariance"])))
+
+    expected = fit(has_policy=False)
+    try:
+        return float(np.abs(fit(has_policy=True) - expected).max())
+    except (DeclinedError, StrategyError) as error:
+        return str(error)
+
+
+def _generate(seed: int) -> tuple[list[pl.DataFrame], dict[str, str]]:
+    random, model = np.random.default_rng(seed), _MODELS[seed % len(_MODELS)]
+    sizes = np.exp(random.uniform(np.log(40), np.log(400), 3)).astype(int)
+    rows = int(sizes.sum())
+    skewed = [
+        random.lognormal(0, random.uniform(0.5, 1.25), rows),
+        random.lognormal(3, 1, rows),
+        random.exponential(5, rows),
+        random.gamma(0.5, 2, rows),
+        random.negative_binomial(1, 0.3, rows),
+        random.exponential(1, rows) * (random.random(rows) < 0.4),
+    ]
+    columns: dict[str, Any] = {f"x{index}": skewed[index] for index in random.permutation(len(skewed))[: random.integers(2, 6)]}
+    terms = [f"log1p({name})" if random.random() < 0.25 else name for name in columns] + ["sex", "ward"]
+    terms += [f"sex:{terms[0]}"] if random.random() < 0.2 else []
+    score = sum(random.normal(0, 0.3) * (values - values.mean()) / values.std() for values in columns.values())
+    columns |= {"sex": random.integers(0, 2, rows), "ward": random.choice(list("abc"), rows, p=[0.6, 0.3, 0.1])}
+    score = np.clip(score + 0.4 * columns["sex"] - 0.3 * (columns["ward"] == "b"), -3, 3)
+    if model == "linear":
+        columns["y"] = score + random.standard_t(5, rows)
+    elif model == "logistic":
+        columns["y"] = random.logistic(size=rows) < score - 1
+    elif model == "poisson":
+        columns["years"] = random.lognormal(0, 0.7, rows)
+        columns["y"] = random.poisson(np.exp(score) * columns["years"])
+        terms.append("offset(log(years))")
+    else:
+        event, censoring = random.exponential(300 / np.exp(score)), random.exponential(500, rows)
+        columns |= {"days": np.ceil(np.minimum(event, censoring)), "y": event < censoring}
+    tables = pl.DataFrame(columns | {"site": np.repeat(range(3), sizes)}).partition_by("site")
+    return tables, {"model": model, "formula": f"{'Surv(days, y)' if model == 'cox' else 'y'} ~ {' + '.join(terms)}"}

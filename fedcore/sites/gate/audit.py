@@ -1,0 +1,68 @@
+"""The audit log: one JSON line for each decision, request and message. It holds unmasked replies, so other users cannot read it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import stat
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+import numpy as np
+
+from fedcore._util.files.sync import sync_file
+from fedcore.aggregation.tensors.request import REQUEST
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+AUDIT = "audit.jsonl"
+SMALL_BYTES = 8192
+"""Requests and replies up to this size are recorded whole."""
+_Decision: TypeAlias = Literal["approved", "contested", "ended", "paused", "refused", "waiting"]
+AuditEvent: TypeAlias = _Decision | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
+
+
+def write_audit(path: Path, event: AuditEvent, *, sync: bool = True, **more: Any) -> None:
+    """Add a line to an audit log. With ``sync``, wait until it and all earlier lines are on disk, or raise OSError."""
+    line = json.dumps({"at": audit_time(), "event": event, **more})
+    is_file = path.is_file() or not path.exists()  # not a pipe or a terminal
+    with os.fdopen(os.open(path, (os.O_RDWR if is_file else os.O_WRONLY) | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+        status = os.fstat(file.fileno())
+        if is_file and status.st_mode & stat.S_IRWXO and status.st_uid == os.geteuid():
+            os.fchmod(file.fileno(), status.st_mode & ~stat.S_IRWXO)
+        is_torn = is_file and status.st_size > 0 and os.pread(file.fileno(), 1, status.st_size - 1) != b"\n"  # by a full disk
+        file.write(b"\n" * is_torn + f"{line}\n".encode())
+        file.flush()
+        if is_file and sync:
+            sync_file(file.fileno())
+
+
+def read_audit(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the lines of an audit log, if it exists."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        for line in file:
+            with suppress(ValueError):  # a full disk has cut it short, so nothing was sent on its basis
+                yield dict(json.loads(line))
+
+
+def audit_time() -> str:
+    """Return the current time as the audit log has it."""
+    return datetime.now(UTC).isoformat(timespec="seconds")
+
+
+def describe_bytes(body: memoryview | None) -> dict[str, Any]:
+    """Return the length and SHA-256 of a body, if there is one."""
+    return {} if body is None else {"bytes": body.nbytes, "sha256": hashlib.sha256(body).hexdigest()}
+
+
+def describe_arrays(body: memoryview | None) -> dict[str, Any]:
+    """Return the values in a safetensors file if it is small. An array with NaN or infinity, which JSON lacks, becomes text."""
+    if body is None or body.nbytes > SMALL_BYTES:
+        return {}
+    arrays = {name: array for name, array in WeightsFile(bytearray(body)).tensors().items() if name != REQUEST and array.size}
+    return {"arrays": {name: (array if np.isfinite(array).all() else array.astype(str)).tolist() for name, array in arrays.items()}}

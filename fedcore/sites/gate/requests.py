@@ -1,0 +1,129 @@
+"""A slot's durable record of what it has been asked, and its latest answers.
+
+Each round is trained once and each version is evaluated once, in increasing order. The approved number of rounds thus bounds the number
+of answers, whatever the coordinator says about runs and restarts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+from pydantic import BaseModel
+
+from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore._util.files.sync import append_durably, sync_directory, write_atomically
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.lifecycle import Contribution
+from fedcore.protocol.messages import TaskKind, UpdateReport
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+class Ticket(NamedTuple):
+    """Identifies a request of one kind. Epochs and seed are no part of it, so changing them gets no second answer."""
+
+    number: int
+    """The round that is trained, or the version that is evaluated."""
+    digest: str = ""
+    """SHA-256 of the model, which includes a strategy's method and config. Empty if the request may not be repeated."""
+
+
+class RequestCounts(BaseModel):
+    """What a slot has spent of its approval."""
+
+    latest: dict[TaskKind, Ticket] = {}
+    calls: dict[str, list[int]] = {}
+    """For each method with its own limit, the rounds that have called it."""
+    rollbacks: int = 0
+    failures: int = 0
+    approved_failures: int = 0
+    samples: dict[str, int] = {}
+    """The first count that each method has reported, if none was known at registration."""
+    shown: dict[str, str] = {}
+    """Hashes of what should not change in a job, such as the registered counts and the names of the masked metrics."""
+
+    def is_new(self, kind: TaskKind, ticket: Ticket) -> bool:
+        """Return whether a request is later than all others of its kind."""
+        return kind not in self.latest or ticket.number > self.latest[kind].number
+
+    def allows(self, kind: TaskKind, ticket: Ticket) -> bool:
+        """Return whether a request is new, or repeats the latest one."""
+        return self.is_new(kind, ticket) or ticket == self.latest[kind]
+
+    def roll_back(self, first_round: int, rollbacks: int) -> None:
+        """Allow the rounds from ``first_round`` on once more, with their evaluations and the comparison at the end."""
+        for kind, last in ((TaskKind.TRAIN, first_round - 1), (TaskKind.EVALUATE, first_round - 2), (TaskKind.FINISH, 0)):
+            if kind in self.latest and self.latest[kind].number > last:
+                self.latest[kind] = Ticket(last)
+        self.calls = {method: [number for number in rounds if number < first_round] for method, rounds in self.calls.items()}
+        self.rollbacks = rollbacks
+
+
+class RequestRecord:
+    """Keeps `RequestCounts` and the latest answer of each kind in a folder. The caller holds the lock of the slot.
+
+    Raises
+    ------
+    WorkerExitError
+        A file is damaged. Going on without it would grant the requests again.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._file = folder, folder / "counts.jsonl"
+        self.counts = RequestCounts()
+        content = self._file.read_bytes() if self._file.exists() else b""
+        if lines := content.split(b"\n")[:-1]:  # nothing was done on the basis of a line without an end
+            try:
+                self.counts = RequestCounts.model_validate(load_checked(lines[-1]))
+            except ValueError:
+                raise _damaged(self._file) from None
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._saved = self._line()
+        write_atomically(self._file, self._saved, mode=0o600)
+        sync_directory(folder)
+        sync_directory(folder.parent)
+
+    def save(self) -> None:
+        """Make changes to the counts durable. Appending takes half as long as replacing the file."""
+        if (line := self._line()) != self._saved:
+            append_durably(self._file, line)
+            self._saved = line
+
+    def store(self, kind: TaskKind, key: str, answer: Contribution, epochs: float) -> None:
+        """Store an answer durably, in place of the last one of its kind. An update that will be masked is stored without masks."""
+        body = (answer.body if answer.sealed is None else answer.weights) or memoryview(b"")
+        report = answer.report.model_dump(mode="json", exclude_defaults=True)
+        form = {"compression": answer.compression, "sealed": answer.sealed is not None, "body": xxhash.xxh3_128_hexdigest(body)}
+        head = dump_checked({"key": key, "epochs": epochs, "report": report, **form})
+        write_atomically(self._folder / kind, [head, b"\n", body], mode=0o600)
+        sync_directory(self._folder)
+
+    def recall(self, kind: TaskKind, key: str) -> tuple[Contribution, float] | None:
+        """Return the answer that was stored with this key, and its epochs. One that was sealed has only ``weights``."""
+        path = self._folder / kind
+        if not path.exists():
+            return None
+        with path.open("rb") as file:
+            try:
+                head = load_checked(file.readline())
+            except ValueError:
+                raise _damaged(path) from None
+            if head["key"] != key:
+                return None
+            body = memoryview(file.read())
+        if xxhash.xxh3_128_hexdigest(body) != head["body"]:
+            raise _damaged(path)
+        answer = Contribution(UpdateReport.model_validate(head["report"]), compression=head["compression"])
+        return replace(answer, weights=body) if head["sealed"] else replace(answer, body=body or None), head["epochs"]
+
+    def _line(self) -> str:
+        return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"
+
+
+def _damaged(path: Path) -> WorkerExitError:
+    message = f"{path} is damaged; restore it, or delete it if the coordinator may repeat the requests that it recorded"
+    return WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.STATE))

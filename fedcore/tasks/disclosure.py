@@ -1,0 +1,92 @@
+"""Find the disclosure level of a job, without importing its author's code."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from fedcore.protocol.disclosure import MEANINGS, declared_level, exceeds
+from fedcore.tasks.entrypoint import load_entrypoint
+from fedcore.tasks.errors import EntrypointError, TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from fedcore.protocol.disclosure import Level
+    from fedcore.spec import Spec
+    from fedcore.tasks.entrypoint import Entrypoint
+    from fedcore.tasks.task import DatasetRules
+
+_ANALYSES = ("fedcore.models.", "fedcore.models:", "fedcore.tasks.statistics:")
+"""The modules that a site imports before it has approved a job. An analysis that is reached in another way checks its level itself."""
+_DESCRIBE = "_fedcore_disclosure"
+
+
+@dataclass(frozen=True, slots=True)
+class Disclosure:
+    """What a job reveals about a site's records."""
+
+    level: Level
+    columns: tuple[str, ...] | None = None
+    """The columns that a built-in analysis reads. None for other code, whose level only its author vouches for."""
+    warning: str = ""
+    """What leaves the site regardless of its thresholds."""
+    needs_masks: bool = False
+    """Whether a job with three or more workers must use secure aggregation."""
+
+    @property
+    def is_built_in(self) -> bool:
+        """Whether FedCore's own code enforces the level and the dataset's thresholds."""
+        return self.columns is not None
+
+    def violations(self, rules: DatasetRules) -> list[str]:
+        """Return how the job goes beyond a dataset's rules."""
+        problems = [
+            f"column {name} identifies a person" if name == rules.person else f"column {name} is not among the dataset's columns"
+            for name in self.columns or ()
+            if name == rules.person or (rules.columns is not None and name not in rules.columns)
+        ]
+        too_much = f"its disclosure level is {self.level}, but only {rules.disclosure} is allowed"
+        return problems + ([too_much] if exceeds(self.level, rules.disclosure) else [])
+
+    def enforce(self, rules: DatasetRules | None) -> None:
+        """Raise `TaskRefusedError` if there are violations. An analysis calls this itself, so that no other entrypoint evades the rules."""
+        if rules is not None and (problems := self.violations(rules)):
+            raise TaskRefusedError("the rules of the site's dataset do not allow this analysis", "; ".join(problems))
+
+    def __str__(self) -> str:
+        return f"{self.level} ({'built-in analysis' if self.is_built_in else 'declared by the author'}): {MEANINGS[self.level]}"
+
+
+def discloses(describe: Callable[[Mapping[str, str]], Disclosure]) -> Callable[[Entrypoint], Entrypoint]:
+    """Mark the entrypoint of a built-in analysis. ``describe`` takes the task's parameters, and may raise `InvalidParameterError`."""
+
+    def decorate(entrypoint: Entrypoint) -> Entrypoint:
+        setattr(entrypoint, _DESCRIBE, describe)
+        return entrypoint
+
+    return decorate
+
+
+def find_disclosure(
+    entrypoint: str, parameters: Mapping[str, str], methods: Iterable[str], declared: Level | None, *, private: bool
+) -> Disclosure:
+    """Return what a job reveals. A declaration can raise the level of a built-in analysis, but never lower it.
+
+    Raises
+    ------
+    InvalidParameterError
+        A built-in analysis does not accept the parameters.
+    """
+    with suppress(EntrypointError):  # reported when the task is created
+        if entrypoint.startswith(_ANALYSES) and (describe := getattr(load_entrypoint(entrypoint), _DESCRIBE, None)):
+            own: Disclosure = describe(parameters)
+            return replace(own, level=declared) if declared and exceeds(declared, own.level) else own
+    return Disclosure(declared_level(declared, methods, private=private))
+
+
+def job_disclosure(spec: Spec) -> Disclosure:
+    """Return what a job reveals about the sites that train. Raises like `find_disclosure`."""
+    task, methods = spec.task, () if spec.strategy is None else spec.strategy.methods
+    return find_disclosure(task.worker_entrypoint, task.worker_parameters, methods, task.disclosure, private=spec.privacy_plan is not None)

@@ -1,0 +1,178 @@
+"""Play a history against one whole worker with a policy. Its partners agree to everything, so only its own checks protect it."""
+
+import hashlib
+import json
+import math
+from contextlib import ExitStack
+from unittest.mock import patch
+
+from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.client.transport.errors import TransientError
+from fedcore.integrations.scripts import loop
+from fedcore.privacy.secure_aggregation.encoding import UploadFormat
+from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.protocol.auth.keys import public_text, sign
+from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
+from fedcore.protocol.errors import RpcFaultError
+from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, to_struct
+from fedcore.simulation.baselines.site_report import SiteComparison
+from fedcore.sites.approved_files import ApprovedFiles
+from fedcore.sites.gate import gate
+from fedcore.spec import loading
+from fedcore.tables import reading
+from tests.fuzzing.coordinator import fast_folder
+from tests.fuzzing.non_interference.tasks import SCRIPT, make_table
+from tests.fuzzing.site import Site
+from tests.reference.harness import Killed
+from tests.reference.jobs import site_key
+
+_KEYS = [site_key(index) for index in range(5)]
+_tables = {}
+
+
+class _TappedSite(Site):
+    """Records all arguments of each call. The fields of a registration or report are at the top level of its message."""
+
+    max_starts = math.inf
+
+    def call(self, method, params, **timeouts):
+        fields, rest = (params[-1], params[:-1]) if isinstance(params[-1], dict) else ({}, params)
+        self._coordinator.sent[-1].append({"call": method.removeprefix("fedcore."), "arguments": list(rest), **fields})
+        return super().call(method, params, **timeouts)
+
+    def download(self, base, session, into):
+        self._coordinator.sent[-1].append({"call": "download", "arguments": [base.id, session]})
+        super().download(base, session, into)
+
+    def upload(self, number, base, body, session, headers):
+        arguments = [number, base, len(body), session, headers | {REPORT_HEADER: "", SUM64_HEADER: ""}]
+        fields = {"body": hashlib.sha256(body).hexdigest(), **json.loads(headers[REPORT_HEADER])}
+        self._coordinator.sent[-1].append({"call": "upload", "arguments": arguments, **fields})
+        return super().upload(number, base, body, session, headers)
+
+
+class _Partner(Member):
+    def __init__(self, index):
+        super().__init__(index, _KEYS[index], Trust(0), MemberState(), lambda _state: None, None)
+
+    def _check(self, cohort):
+        pass
+
+
+class _World:
+    def __init__(self, history, records, folder):
+        self._history, self._sessions, self._run, self._interference = history, 0, "run-0", ""
+        self.sent = []
+        (folder / "roster.json").write_text(json.dumps({index: public_text(_KEYS[index]) for index in range(history.sites)}))
+        (folder / "site.json").write_text(json.dumps(history.policy))
+        (folder / "stays.csv").write_text(make_table(records))
+        options = {"entrypoint": history.job.entrypoint, "job": "study", "policy": folder / "site.json", "site_dir": folder}
+        self._site = _TappedSite(0, self, folder, **options)
+
+    @property
+    def _welcome(self):
+        return self._history.welcome.model_copy(update={"session": str(self._sessions), "run_id": self._run})
+
+    def _interferes(self, how):
+        if self._interference != how:
+            return False
+        self._interference = ""
+        return True
+
+    def answer(self, _site, method, argument):
+        if method == "register":
+            self._sessions += 1
+            return self._welcome.to_wire()
+        if method == "download":
+            return self._history.files[argument]
+        if method == "leave":
+            return {}
+        if self._interferes("lose the session"):
+            raise RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
+        if self._interferes("kill"):
+            raise Killed
+        if method == "heartbeat":
+            return {"superseded": self._interferes("cancel"), "deadline_seconds": 60.0}
+        if self._interferes("lose the reply"):
+            raise TransientError("connection reset")
+        return {"result": "rejected" if self._interferes("reject") else "accepted"}
+
+    def _give(self, order):
+        """Return the ``sum`` of the site's answer."""
+        before = len(self.sent[-1])
+        self._site.give(order)
+        return next((message["sum"] for message in self.sent[-1][before:] if "sum" in message), {})
+
+    def _make_move(self, move):
+        self.sent.append([])
+        if move.restart:
+            self._site.kill()
+        self._interference = interference = move.interference if move.run == self._run or move.restart else "lose the session"
+        self._run = move.run
+        order = {"kind": move.kind, "round": move.round} | ({} if move.kind == "init" else {"base": self._history.base(move.model)})
+        answer = self._give(order | move.fields)
+        self._interference = ""
+        if interference in {"lose the session", "kill"}:
+            answer = self._give(order | move.fields)
+        if "offer" in answer and move.steps:
+            for step in self._steps(move, answer):
+                if not self._give(order | {"kind": "sum", "sum": step}):
+                    break
+
+    def _steps(self, move, answer):
+        """Yield the steps of a sum. The partners have the largest exponents, so the joint ones must not depend on the site's records."""
+        file, welcome = WeightsFile(bytearray(self._history.files[move.model])), self._welcome
+        layout = request.reply_layout if (request := RequestFile.read(file)) else file.layout
+        exponents = [MAX_EXPONENT for section in UploadFormat(layout, welcome.encoding).sections if section.scale is not None]
+        number, base = move.round + (move.kind == "evaluate"), hashlib.sha256(file.body).hexdigest()
+        context = SumContext(run=move.run, round=number, base=base, terms=welcome.signed_terms)
+        partners = {index: _Partner(index) for index in move.cohort[1:]}
+        offers = [answer["offer"], *(partner.offer(context, bytes([index]) * 32, exponents) for index, partner in partners.items())]
+        if len(offers) < 2:
+            return
+        cohort = SumCohort(context=context, threshold=len(offers), members=offers)
+        names, step = answer["metric_weights"], {"cohort": to_struct(cohort)}
+        yield step | {"step": "share", "holders": dict.fromkeys(names, move.holders), "bins": dict.fromkeys(names, 2)}
+        if move.kind == "train" and move.steps > 1:
+            step["encrypted_shares"] = {index: partner.share(cohort)[0][0] for index, partner in partners.items()}
+            yield step | {"step": "upload"}
+            yield step | {"step": "agree", "counted": move.counted}
+            signatures = {index: sign(_KEYS[index], cohort.counted_text(move.counted)) for index in move.cohort}
+            yield step | {"step": "open", "counted": move.counted, "signatures": signatures}
+
+    def play(self):
+        try:
+            for move in self._history.moves:
+                self._make_move(move)
+        finally:
+            self._site.kill()
+        return self.sent
+
+
+def _read_file(path, *arguments, read=reading._read_file, **options):
+    if (key := (path.read_text(), repr([arguments, options]))) not in _tables:
+        _tables[key] = read(path, *arguments, **options)
+    return _tables[key]
+
+
+_SHORTCUTS = [
+    (gate, "read_approved_files", lambda *_: ApprovedFiles()),
+    (loading, "load_settings", lambda path, kind: kind.model_validate(json.loads(path.read_bytes()), strict=False)),
+    (reading, "_read_file", _read_file),
+    (SiteComparison, "write", lambda *_: None),
+    (loop, "_MALLOC_TRIM", None),
+]
+"""Hashing the code, parsing files and rendering the site's own report would take most of the time."""
+
+
+def play(history, records):
+    """Return the messages that a site sends in each move. ``records`` seeds its table."""
+    with fast_folder() as folder, ExitStack() as stack:
+        for shortcut in _SHORTCUTS:
+            stack.enter_context(patch.object(*shortcut))
+        if history.kind == "script":
+            from tests.reference.scripts.threads import script_threads  # it imports PyTorch
+
+            stack.enter_context(script_threads(SCRIPT, folder))
+        return _World(history, records, folder).play()

@@ -1,0 +1,25 @@
+"""Whatever a coordinator says, a site's clear messages do not depend on its records, and it answers no more than it has approved."""
+
+from itertools import pairwise
+
+import pytest
+
+from tests.fuzzing.holes import HISTORIES, POLICY_HOLES, find
+from tests.fuzzing.non_interference.checks import check_seeds, find_shallow
+from tests.fuzzing.non_interference.jobs import JOBS
+
+_BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
+
+
+@pytest.mark.parametrize("kind", JOBS)
+@pytest.mark.parametrize("seeds", [pytest.param(one, id=str(one.start), marks=[pytest.mark.long] * (one.start > 0)) for one in _BATCHES])
+def test_records_change_no_clear_message_and_no_approval_is_exceeded(seeds, kind):
+    problems, reached = check_seeds(seed for seed in seeds if list(JOBS)[seed % len(JOBS)] == kind)
+    assert problems == {}, "replay: python -m tests.fuzzing.non_interference SEED"
+    assert (list(reached), find_shallow(reached)) == ([kind], []), "too few histories get as far as a result"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hole", POLICY_HOLES)
+def test_it_finds_a_former_hole_of_the_policy(hole):
+    assert find(hole)
