@@ -92,7 +92,7 @@ examples: $(EXAMPLES)/.done flower ## Run the templates of `fedcore init` that n
 
 flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, and compare them with the simulation of the newest
 	for version in $(FLWR_VERSIONS); do \
-		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower/test_apps.py || exit; \
+		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower/test_apps.py tests/integrations/flower/test_at_a_site.py || exit; \
 	done
 	$(FLOWER)/bin/python -m pytest --quiet --capture no --timeout 900 tests/integrations/flower/test_against_flower.py
 

@@ -329,7 +329,7 @@ def _record_approval(state_dir: Path, job: Mapping[str, Any]) -> None:
     from fedcore.reporting.run_directory import write_json
     from fedcore.sites.runner import APPROVALS, Approval, read_approvals
 
-    approval = Approval(job["offer"]["specSha256"], job["codeSha256"], time.time(), job.get("files"))
+    approval = Approval(job["offer"]["specSha256"], job["codeSha256"], time.time(), job.get("files"), job["offer"])
     write_json(state_dir / APPROVALS, {**read_approvals(state_dir), job["id"]: approval})
 
 

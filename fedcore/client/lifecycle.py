@@ -170,10 +170,10 @@ class Client:
         carried = self._restore(order)
         base = ModelBytes(file.layout, memoryview(bytes(file.body) if self._pipeline.needs_base else b""))
         report = self._flag_lost_state(self._trainer.train(order, file, activity, request))
-        if activity.superseded.is_set():
-            return None
         if report.declined:
             return Contribution(report)
+        if activity.superseded.is_set():
+            return None
         codec = self._pipeline.codec
         update = Update(ModelBytes(file.layout, file.body), base, report.samples, state=carried)
         for transform in self._pipeline.transforms:

@@ -90,6 +90,14 @@ class CohortTerms(_Message):
             per_round=spec.masking.per_round,
         )
 
+    @property
+    def is_consistent(self) -> bool:
+        """Whether each partner has its own name, key and slots. Otherwise a sum has fewer organizations than it seems."""
+        slots = [index for site in self.sites for index in site.indexes]
+        names, keys = [site.name for site in self.sites], [site.public_key for site in self.sites if site.public_key]
+        has_slots = all(site.indexes and max(site.indexes) < self.workers for site in self.sites)
+        return has_slots and (len(set(slots)), len(set(names)), len(set(keys))) == (len(slots), len(names), len(keys))
+
     def members(self, setting: str | None) -> SumMembers:
         """Return what a site with this ``members`` setting requires of each sum."""
         return decide_members(setting, {index: site.name for site in self.sites for index in site.indexes}, self.workers, self.per_round)
@@ -183,8 +191,12 @@ class Offer(_Message):
     @property
     def spec_sha256(self) -> str:
         """SHA-256 of the terms that a site agrees to. The site computes it locally, so the hub cannot misrepresent it."""
-        terms = self.model_dump(exclude=_NOT_TERMS)
-        return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
+        return hashlib.sha256(json.dumps(self.terms, sort_keys=True).encode()).hexdigest()
+
+    @property
+    def terms(self) -> dict[str, Any]:
+        """The fields that an approval covers, as JSON values."""
+        return self.model_dump(mode="json", by_alias=True, exclude=_NOT_TERMS)
 
     def lists(self, site: str, public_key: str) -> bool:
         """Return whether the list of partners gives this site its own key and exactly the offered slots. True if there is no list.

@@ -125,6 +125,8 @@ class SiteDataset(Model):
     def _consistent(self) -> Self:
         if self.person in (self.columns or ()):
             raise ValueError(f"{self.person} identifies a person, so it cannot be among the columns")
+        if self.person is not None and self.privacy is not None and "unit" not in self.privacy.model_fields_set:
+            raise ValueError("a person may have several records, so set privacy.unit to patient, or to record if that is enough")
         if self.privacy is not None and self.allow not in {None, "noisy"}:
             raise ValueError(f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two")
         return self
@@ -192,7 +194,9 @@ class JobRule(Model):
     code_sha256: str | None = Field(None, pattern="^[0-9a-f]{64}$")
     """Checksum of the project's files, as printed by ``fedcore site check``. If unset, the approved checksum is enforced."""
     parameters: dict[str, str | tuple[str, ...]] = Field({})
-    """Allowed values of the job's parameters: a single value, a list, or ``any``. Unlisted parameters are rejected."""
+    """Allowed values of the job's parameters: a single value, a list, or ``any``. Unlisted parameters are rejected, and only those
+    with ``any`` may be left out.
+    """
     limits: WorkLimits
     """Work that a job may request."""
     methods: dict[str, MethodLimits] = Field({})
@@ -228,8 +232,11 @@ class JobRule(Model):
         return _refuse_moved(given, {"data": "path and minSamples", "statistics": "columns and person", "privacy": "privacy"})
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the policy violations in the job's parameters."""
-        return [
+        """Return the policy violations in the job's parameters. Leaving one out would give it the task's default value."""
+        missing = [
+            f"parameter {name} is missing" for name, allowed in self.parameters.items() if allowed != "any" and name not in parameters
+        ]
+        return missing + [
             f'parameter {name} is "{value}"'
             for name, value in parameters.items()
             if (allowed := self.parameters.get(name, ())) != "any" and value not in ({allowed} if isinstance(allowed, str) else allowed)
@@ -271,6 +278,8 @@ class JobRule(Model):
             return ["it would not use secure aggregation"] if self.needs_secure_aggregation else []
         if offer.cohort is None:
             return ["its hub does not name the other sites"]
+        if not offer.cohort.is_consistent:
+            return ["not every partner has its own slots and key"]
         if offer.settings.get("masking.per_round", "None") != str(offer.cohort.per_round):
             return ["its terms contradict each other about sampling"]
         if problem := offer.cohort.members(self.members).problem:
@@ -445,7 +454,10 @@ class SitePolicy(Model):
         if wanted is None and len(allowed) > 1:
             raise ValueError(f"it names no dataset (task.dataset), and the site has several: {', '.join(allowed)}")
         if (name := wanted or next(iter(allowed))) not in allowed:
-            raise ValueError(f"it asks for the dataset {name}, but may use only {', '.join(allowed)}")
+            advice = "add it under datasets, or join with --data"
+            raise ValueError(
+                f"it asks for the dataset {name}" + (f", but may use only {', '.join(allowed)}" if self.datasets else f"; {advice}")
+            )
         return name, allowed[name]
 
     def rule(self, job: str) -> JobRule | None:

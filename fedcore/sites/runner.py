@@ -56,6 +56,7 @@ APPROVALS = "approvals.json"
 """The site's approvals by job ID, as written by ``fedcore site approve``."""
 _AUTOMATIC = "automatic.jsonl"
 """The jobs that were approved without a person, with their slots."""
+_HOLD = "hold.json"
 REPORT = "report.json"
 EARLIER_MODEL = "earlier-model.safetensors"
 """The previous final model of a run that has been continued."""
@@ -110,6 +111,8 @@ class Approval(NamedTuple):
     """Seconds since 1970."""
     files: dict[str, str] | None = None
     """SHA-256 of each file, to tell later which have changed."""
+    offer: dict[str, Any] | None = None
+    """The offer, for the same purpose."""
 
 
 class PauseReason(NamedTuple):
@@ -191,19 +194,20 @@ def decide(
             problems.append(str(error))
     if grant is None or problems:
         return SiteDecision("refused", "; ".join(problems))
-    why, is_automatic = "", grant.rule.approval == "none"
+    is_automatic, is_held = grant.rule.approval == "none", deviated and (approval is None or approval.at < deviated)
     if is_automatic and not (deviated or repeated):
         return SiteDecision("approved", grant=grant)
-    if deviated and (approval is None or approval.at < deviated):
-        why = _DEVIATED
-    elif approval is None:
-        why = _OFFERED_AGAIN if is_automatic else "nobody has approved it yet"
-    elif approval.spec_sha256 != offer.spec_sha256:
-        why = "its terms differ from those that were approved"
-    elif approval.code_sha256 != installed:
-        why = _CODE_CHANGED
-    elif grant.rule.approval == "each" and approval.at < started:
-        why = "it was approved before the last start"
+    if approval is None:
+        found = {"nobody has approved it yet": not is_automatic, _OFFERED_AGAIN: is_automatic and repeated}
+    else:
+        changed = [name for name, value in offer.terms.items() if approval.offer and approval.offer.get(name) != value]
+        names = ", ".join(changed).replace("cohort", "partners")
+        found = {
+            f"its terms differ from those that were approved{names and f': {names}'}": approval.spec_sha256 != offer.spec_sha256,
+            _CODE_CHANGED: approval.code_sha256 != installed,
+            "it was approved before the last start": grant.rule.approval == "each" and approval.at < started,
+        }
+    why = "; ".join(reason for reason, applies in {**found, _DEVIATED: is_held}.items() if applies)  # one approval covers them all
     return SiteDecision("waiting" if why else "approved", why, grant)
 
 
@@ -453,7 +457,10 @@ class SiteRunner:
             log_event("hub", url=hub.url, jobs=len(offers))
         offered = {_job_id(hub, offer): offer for offer in offers or ()}
         for name, offer in offered.items():
-            job = self._jobs.setdefault(name, _Job(name, hub, offer))
+            if (job := self._jobs.get(name)) is None:
+                job = self._jobs[name] = _Job(name, hub, offer)
+                with suppress(OSError, ValueError):
+                    job.deviated, job.held = json.loads((self._directory / name / _HOLD).read_bytes())
             self._check_contested(job, offer)
             job.offer = offer
             self._scan(job)
@@ -541,11 +548,10 @@ class SiteRunner:
             decision = decide(
                 policy, offer, job.installed, approval, started=self._started, deviated=job.deviated, repeated=self._is_repeated(job)
             )
-        if decision.why == _CODE_CHANGED and approval is not None and approval.files:
-            decision = decision._replace(why=f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
-        if decision.why == _DEVIATED:
-            decision = decision._replace(why=job.held or _DEVIATED)
-        decision = self._check_partners(job, decision)
+        why = decision.why.replace(_DEVIATED, job.held or _DEVIATED)
+        if _CODE_CHANGED in why and approval is not None and approval.files:
+            why = why.replace(_CODE_CHANGED, f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
+        decision = self._check_partners(job, decision._replace(why=why))
         self._set_state(job, decision)
         wanted, job.grant, grant = "", decision.grant, decision.grant if decision.state == "approved" else None
         if policy is not None and grant is not None:
@@ -586,8 +592,9 @@ class SiteRunner:
             job.public = why
         elif self._policy is None:
             job.public = "its policy file cannot be used"
-        elif state == "refused" and not job.installed and self._policy.rule(job.offer.name) is not None:
-            job.public = str(PublicCause.IMPORT)
+        elif state == "refused" and not job.installed and (rule := self._policy.rule(job.offer.name)):
+            # Only for the rule's own entrypoint, or the hub could find out which packages the site has.
+            job.public = str(PublicCause.IMPORT) if rule.entrypoint == job.offer.entrypoint else job.public
         if (state, why) != (job.state, job.why):
             job.state, job.why = state, why
             log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
@@ -667,7 +674,8 @@ class SiteRunner:
                 with suppress(OSError):  # `_look` tries again
                     self._conclude(job)
         elif exited.reason == ExitReason.INVALID and exited.message == REFUSED:
-            job.deviated, job.held, job.rollbacks, job.failed_requests = time.time(), _DEVIATED, {}, {}
+            job.rollbacks, job.failed_requests = {}, {}
+            self._hold(job, _DEVIATED)
         elif exited.cause in {PublicCause.ROLLBACK.name, PublicCause.FAILURES.name}:
             needed = job.rollbacks if exited.cause == PublicCause.ROLLBACK.name else job.failed_requests
             job.deviated, needed[_index(exited.name)] = time.time(), exited.message.rpartition(" ")[2]
@@ -681,8 +689,13 @@ class SiteRunner:
             if exited.reason != ExitReason.NAME_IN_USE or index not in job.failures:
                 job.failures[index] = pause_reason
             if (attempts := self._count_attempts(job, index)) >= _PRIVATE_ATTEMPTS and exited.reason != ExitReason.NAME_IN_USE:
-                job.deviated = time.time()
-                job.held = f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}"
+                self._hold(job, f"{attempts} attempts at one round have each spent privacy budget, and {pause_reason}")
+
+    def _hold(self, job: _Job, why: str) -> None:
+        """Make a job wait for a person, even if the site restarts, or the hub withdraws the offer and makes it again."""
+        job.deviated, job.held = time.time(), why
+        with suppress(OSError):  # it still holds in this process
+            write_atomically(self._directory / job.id / _HOLD, json.dumps([job.deviated, why]))
 
     def _count_attempts(self, job: _Job, index: int) -> int:
         """Return how often a worker has been charged privacy budget for its latest round."""

@@ -24,7 +24,7 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None)
         **({"dataset": offer.dataset} if grant is None else _describe_data(grant)),
         "work": ("evaluation only" if evaluates else f"{offer.rounds} rounds, up to {offer.epochs:g} epochs in each") + f"; {evaluations}",
         "slots": ", ".join(map(str, offer.indexes)) or "none",
-        "start file": None if offer.initial_weights is None else offer.initial_weights or "yes, without a checksum",
+        "start file": None if offer.initial_weights is None else f"{offer.initial_weights or 'yes'}, according to the hub",
         "combined by": offer.algorithm,
         "methods": ", ".join(offer.methods),
         "settings": ", ".join(f"{name}={value}" for name, value in offer.settings.items()),

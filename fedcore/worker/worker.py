@@ -181,7 +181,8 @@ class WorkerLoop:
         trainer = self._devices or import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
         welcome = self._session.register(Abilities(), self._timer.stalled)
-        options = self._applied = self._gate.admit_job(welcome)
+        welcome, options = self._gate.admit_job(welcome)
+        self._applied = options
         check_welcome(welcome, options)
         self._in_effect = options_in_effect(welcome, options, self._devices)
         refuse_conflicts(self._in_effect)
@@ -252,7 +253,9 @@ class WorkerLoop:
                     contribution = Contribution(client.evaluate(order, model))
             else:
                 contribution = self._finish(order, client, model, activity)
-            if contribution is not None and (order.kind is TaskKind.FINISH or not activity.superseded.is_set()):
+            if contribution is not None and (
+                order.kind is TaskKind.FINISH or contribution.report.declined or not activity.superseded.is_set()
+            ):
                 contribution = self._gate.settle(order, contribution)
                 if order.kind is TaskKind.FINISH:
                     self._finished = _Answered(order, contribution)

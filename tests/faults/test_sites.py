@@ -327,7 +327,7 @@ def test_a_sampled_job_asks_for_approval_only_at_its_start_when_continued_and_wh
         study.site(name, "once")
     assert approve_until_the_end() == {("nobody has approved it yet",)}
     study.restart(job.replace("rounds: 3", "rounds: 5"))
-    assert approve_until_the_end() == {more := ("its terms differ from those that were approved",)}
+    assert approve_until_the_end() == {more := ("its terms differ from those that were approved: rounds",)}
     (tmp_path / "run/versions/000005.json").write_text("{")
     study.restart(job.replace("rounds: 3", "rounds: 6"))
     assert approve_until_the_end() - {more} == {(*more, "the coordinator says that it has to repeat rounds")}

@@ -144,6 +144,16 @@ def test_a_huge_center_does_not_round_a_column_to_a_step(rules):
     assert read(rules) != pytest.approx(OLDEST["lab"], abs=1)
 
 
+def test_a_huge_center_does_not_round_the_columns_of_a_cox_model(rules):
+    def read(rules):
+        information = ask(site(rules, "cox", "Surv(days, y) ~ I(age - 5.6) + lab"), [0, 0], [-(2.0**59), 0])["information"]
+        return TABLE["lab"].mean() + 128 * information[0, 1] / information[0, 0]
+
+    assert read(None) == pytest.approx(OLDEST["lab"], rel=0.02)
+    one = site(rules, "cox", "Surv(days, y) ~ I(age - 5.6) + lab")
+    assert (ask(one, [0, 0], [-(2.0**59), 0])["information"] == ask(one, [0, 0])["information"]).all()
+
+
 # -- chosen formulas -----------------------------------------------------------------------------------------------------------------------
 
 

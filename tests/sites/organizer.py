@@ -67,9 +67,18 @@ class Organizer:
     def __init__(self, folder, monkeypatch):
         self.folder, self.calls, self.task, self._files = folder, [], Clinic, {}
         self.welcome = {"session": "s", "run_id": "r", "index": 0, "replicas": 3, "seed": 0, "heartbeat_seconds": 5, "parameters": {}}
+        self.progress = []
         self.rule = {"name": "study", "entrypoint": ENTRYPOINT, "limits": {"epochs": 5, "rounds": 9}}
         self.dataset, self.reveal = {}, {"metrics": ["loss", "accuracy", "roc_auc"]}
-        monkeypatch.setattr(worker, "import_entrypoint", lambda _options: lambda _context: self.task(self.calls))
+        monkeypatch.setattr(worker, "import_entrypoint", lambda _options: self._create_task)
+
+    def _create_task(self, context):
+        self.context = context
+        return self.task(self.calls)
+
+    def _connect(self, session):
+        self.heartbeat = Heartbeat(session, None)
+        return self.heartbeat
 
     def order(self, kind, number, age=0.0, *, epochs=1, method="", reduce="sum", config=None, **more):
         tensors = {"age": np.full(1, float(age))}
@@ -87,8 +96,8 @@ class Organizer:
         policy.write_text(json.dumps({"datasets": {"stays": self.dataset}, "jobs": [self.rule], "reveal": self.reveal}))
         given = {"index": 0, "job": "study", "policy": policy, "state_dir": self.folder / "state"} | options
         self._orders, self._reports, self.status = deque(orders), [], None
-        options = WorkerOptions(coordinator="http://localhost:1", entrypoint=ENTRYPOINT, **given)
-        loop = worker.WorkerLoop(options, SignalHandler(0), ReadinessFile(None), transport=self, heartbeat=lambda one: Heartbeat(one, None))
+        options = WorkerOptions(coordinator="http://localhost:1", **{"entrypoint": ENTRYPOINT} | given)
+        loop = worker.WorkerLoop(options, SignalHandler(0), ReadinessFile(None), transport=self, heartbeat=self._connect)
         try:
             self.status = loop.run()
         except Killed:
@@ -111,6 +120,9 @@ class Organizer:
                 raise Killed
             case "submit":
                 self._reports.append(params[2])
+            case "heartbeat":
+                self.progress.append(params[2])
+                return {"superseded": True, "deadline_seconds": 0}
             case "leave":
                 self.told = params[1]
         return {"result": "accepted"}

@@ -65,9 +65,10 @@ def test_a_new_run_does_not_renew_an_approval(lead, terms):
 @pytest.mark.parametrize("has_policy", [True, False])
 def test_a_validation_site_evaluates_one_model_for_each_version(lead, has_policy):
     """Two thresholds on either side of a patient show that patient's label."""
-    lead.welcome["evaluator"], lead.rule["limits"]["rounds"] = 0, 1
+    lead.welcome |= {"index": 3, "evaluator": 0}
+    lead.rule["limits"]["rounds"] = 1
     orders = [lead.order("evaluate", min(age, 1), age - 0.5) for age in range(21)]
-    reports = lead.ask(*orders, **{} if has_policy else {"policy": None})
+    reports = lead.ask(*orders, index=3, **{} if has_policy else {"policy": None})
     read = np.diff([report["metrics"]["accuracy"] for report in reports]) < 0
     assert read.tolist() == ILL[: 1 if has_policy else 20].tolist()
     assert not has_policy or lead.audit("refused")[-1]["problem"] == "a second request to evaluate in round 1"
@@ -143,6 +144,52 @@ def test_registering_again_and_again_is_no_way_to_ask_for_counts(lead, changes):
         lead.ask()
         counts.append(lead.hello["samples"])
     assert (np.count_nonzero(counts), lead.status.cause) == (4, PublicCause.FAILURES)
+
+
+def cancel_each_training(lead):
+    class Slow(Clinic):
+        def train(self, weights, work):
+            lead.heartbeat.beat()
+            return super().train(weights, work)
+
+    lead.task = Slow
+
+
+def test_a_canceled_straggler_costs_nothing(lead):
+    cancel_each_training(lead)
+    assert (lead.ask(*[lead.order("train", 1)] * 5), len(lead.calls)) == ([], 5)
+    lead.task = Clinic
+    assert "weights" in lead.ask(lead.order("train", 1))[0]
+
+
+def test_canceling_does_not_hide_a_failure_from_the_count(lead):
+    cancel_each_training(lead)
+    lead.ask(*[lead.order("train", 1, DECLINES)] * 5)
+    assert (len(lead.calls), lead.status.cause) == (3, PublicCause.FAILURES)
+
+
+def test_canceled_baselines_are_no_source_of_questions(lead):
+    cancel_each_training(lead)
+    lead.welcome["baselines"] = True
+    starts = [lead.order("finish", 0, age)["base"] for age in (1, RAISES, 2, 3, 4)]
+    lead.ask(*(lead.order("finish", 9, baseline={"start": start, "rounds": 1, "epochs": 1}) for start in starts))
+    assert (lead.calls, set(lead.progress)) == ([1, RAISES, 2], {0})
+    assert [line["baseline"]["start"] for line in lead.audit("asked")[:3]] == starts[:3]
+
+
+@pytest.mark.parametrize("announced", [{"planned_epochs": 1e9}, {"planned_epochs": 1e-9}, {}], ids=str)
+def test_the_schedule_of_a_script_follows_the_approval(lead, announced):
+    """A partner whose learning rate is near zero would hide nothing in the sum."""
+    lead.rule |= {"entrypoint": "train.py", "approved": {"slots": 1, "settings": {"seed": "0"}}}
+    lead.welcome |= announced
+    lead.ask(entrypoint="train.py")
+    assert lead.context.planned_epochs == 9 * 5
+
+
+@pytest.mark.parametrize("terms", [{"index": 7}, {"evaluator": 4}], ids=str)
+def test_the_coordinator_cannot_choose_the_index_of_a_task(lead, terms):
+    lead.welcome |= terms
+    assert refusal(lead) == "the task would get the index 7, but this is slot 0"
 
 
 def test_a_full_disk_costs_nothing_but_the_request_stays_booked(lead):

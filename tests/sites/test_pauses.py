@@ -50,10 +50,13 @@ def site(tmp_path, monkeypatch):
         hub.answer = ((OFFER.model_copy(update=changes),), "")
         return look()[0]
 
+    def withdraw():
+        runner._take_answer(HUB, ((), ""))
+
     def end(exited):
         runner._take_exit(*runner._jobs.values(), exited)
 
-    yield SimpleNamespace(hub=hub, look=look, offer=offer, started=started, commands=commands, end=end)
+    yield SimpleNamespace(hub=hub, look=look, offer=offer, started=started, commands=commands, end=end, withdraw=withdraw)
     runner._monitor.close()
 
 
@@ -74,6 +77,21 @@ def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_
     assert (state, why[:26], site.started) == ("waiting", "three requests have failed", ["worker-0"])
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     assert (site.look()[0], site.commands[-1][-2:]) == ("approved", ["--approve-failures", "3"])
+
+
+def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_path):
+    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
+    site.look()
+    approve(job="study", state_dir=tmp_path / "state", yes=True)
+    site.look()
+    site.end(Exited("worker-0", 2, "invalid", PublicCause.POLICY))
+    site.withdraw()
+    assert (site.offer(), site.offer(rounds=4)) == ("waiting", "waiting")
+    assert site.look()[1].startswith("its terms differ from those that were approved: rounds; its worker has refused")
+
+
+def test_a_hub_cannot_probe_which_packages_are_installed(site):
+    assert len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
 
 
 def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):

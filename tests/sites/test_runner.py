@@ -75,7 +75,14 @@ def test_workers_may_do_exactly_what_was_offered():
         return decide(narrowed(OFFER, methods={"f": {}}), OFFER.model_copy(update=change), code, YES, started=0, deviated=0).state
 
     assert (state(), state("d" * 64), state(methods=("f",), disclosure="aggregate")) == ("approved", "refused", "refused")
-    for change in ({"epochs": 2.5}, {"rounds": 11}, {"parameters": {"rate": "1"}}, {"entrypoint": "a:c"}, {"name": "study-8"}):
+    for change in (
+        {"epochs": 2.5},
+        {"rounds": 11},
+        {"parameters": {"rate": "1"}},
+        {"parameters": {}},
+        {"entrypoint": "a:c"},
+        {"name": "study-8"},
+    ):
         assert state(**change) == "refused"
 
 
@@ -100,6 +107,12 @@ def test_other_terms_need_a_new_approval_and_a_worker_refuses_them(before, after
     rules.admit_welcome(rules.jobs[0], make_welcome(specs[0].model_copy(update={"rounds": 2}), "run"))
     with pytest.raises(ValueError, match=r"is not the one that was offered|its disclosure level"):
         rules.admit_welcome(rules.jobs[0], make_welcome(specs[1], "run"))
+
+
+@pytest.mark.parametrize(("indexes", "key"), [((), "new"), ((1,), "new"), ((7,), "new"), ((5,), "key-1")])
+def test_partners_that_cannot_be_in_a_sum_do_not_inflate_it(indexes, key):
+    offer = secure_offer(sites=(*secure_offer().cohort.sites, Partner(name="extra", indexes=indexes, public_key=key)))
+    assert decide(policy(), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", "not every partner has its own slots and key")
 
 
 def test_an_approval_covers_a_new_field_of_an_offer():

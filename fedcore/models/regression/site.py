@@ -105,12 +105,16 @@ class RegressionTask:
             raise DeclinedError("the request is malformed")
         coefficients, center = (np.asarray(weights[name], np.float64) for name in ("coefficients", "center"))
         with np.errstate(all="ignore"):
-            centered = design - center
+            # A huge center would round a column to a step, so a site shifts the sums instead of the rows.
+            own_center = center if self._space is None else design.mean(0)
+            centered = design - own_center
             predictor = rows.offset + (centered @ coefficients if self._space is None else self._space.combine(coefficients, center))
             if model == "cox":
                 likelihood, gradient, information, shares = cox_derivatives(centered, rows.time, rows.outcome, predictor, rows.at_risk)
             else:
-                likelihood, gradient, information, shares = glm_derivatives(model, centered, rows.outcome, predictor)
+                with_ones, shift = np.column_stack([centered, np.ones(rows.count)]), np.vstack([np.eye(size), own_center - center])
+                likelihood, gradient, information, shares = glm_derivatives(model, with_ones, rows.outcome, predictor)
+                gradient, information = gradient @ shift, shift.T @ information @ shift
         if self._space is not None and (model != "cox" or rows.at_risk):
             used = np.concatenate(rows.at_risk) if model == "cox" else slice(None)
             space = ColumnSpace(design[used], rows.people[used]) if model == "cox" else self._space

@@ -24,6 +24,7 @@ from fedcore.sites.gate import allowlist
 from fedcore.sites.gate.audit import AUDIT, SMALL_BYTES, describe_arrays, describe_bytes, write_audit
 from fedcore.sites.gate.requests import RequestRecord, Ticket
 from fedcore.sites.policy import REFUSED, MethodLimits, read_policy
+from fedcore.tasks.project import is_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -37,8 +38,8 @@ MAX_FAILURES = 3
 """Each failure can tell the organizer something about the records, so after this many a person has to look."""
 _TOO_FEW_SAMPLES = "it has fewer samples than its dataset requires"
 """Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved again."""
-_EVALUATION = "(evaluation)"
-"""Stands for the evaluation among the names of methods."""
+_EVALUATION, _BASELINE = "(evaluation)", "(baseline)"
+"""Keys that no method can have as its name."""
 
 
 class Gate:
@@ -58,10 +59,10 @@ class Gate:
     def check_code(self) -> None:
         """Refuse the job's code before it is imported."""
 
-    def admit_job(self, welcome: Welcome) -> WorkerOptions:
-        """Refuse the job's terms before the task is created, or return the options with which to create it."""
+    def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
+        """Refuse the job's terms before the task is created, or return the terms and options with which to create it."""
         self._run = welcome.run_id
-        return self._options
+        return welcome, self._options
 
     def open(self, protection: Protection) -> None:
         """Prepare for requests. The worker holds the lock of its state directory by now."""
@@ -169,16 +170,27 @@ class PolicyGate(Gate):
         self.code_sha256 = files.sha256
         record_outputs(files, own_files)
 
-    def admit_job(self, welcome: Welcome) -> WorkerOptions:
+    def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse terms that the policy does not allow, and return the options with its settings."""
         try:
             self._grant = grant = self._policy.admit_welcome(self._rule, welcome)
-            options = grant.apply(super().admit_job(welcome))
+            options = grant.apply(super().admit_job(welcome)[1])
         except ValueError as error:
             raise self._refusal(str(error)) from None
+        for index in (welcome.index, *([] if welcome.evaluator is None else [welcome.replicas + welcome.evaluator])):
+            if options.index not in {None, index}:  # it selects the task's share of the data
+                raise self._refusal(f"the task would get the index {index}, but this is slot {options.index}")
+        if self._rule.approved is not None:  # with a schedule of its choice, the coordinator could shrink all updates but one
+            planned = self._rule.limits.rounds * self._rule.limits.epochs if is_script(options.entrypoint) else None
+            welcome = welcome.model_copy(update={"planned_epochs": planned})
         self._inputs = [sorted(welcome.parameters.items()), welcome.seed, welcome.index, welcome.evaluator, grant.name]
-        self._log("joined", run=welcome.run_id, dataset=grant.name, disclosure=grant.disclosure.level, parameters=welcome.parameters)
-        return options
+        self._log(
+            "joined",
+            dataset=grant.name,
+            disclosure=grant.disclosure.level,
+            terms=welcome.model_dump(mode="json", exclude_none=True, exclude={"session"}),
+        )
+        return welcome, options
 
     def open(self, protection: Protection) -> None:
         """Read what earlier processes of this slot have been asked."""
@@ -212,7 +224,8 @@ class PolicyGate(Gate):
         if stored is None:
             order = self._book(order)
         config = {} if request is None or len(json.dumps(request.call.config)) > SMALL_BYTES else {"config": request.call.config}
-        work = {"method": self._method, "epochs": _epochs(order), "evaluate": order.evaluate, **config} if self._method else {}
+        work = order.model_dump(mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"})
+        work |= {"method": self._method, **config} if self._method else {}
         details = {"repeated": True} if is_repeated else describe_arrays(model)
         self._log("asked", sync=False, kind=kind, round=order.round, **work, **asked, **details)
         if stored is None:
@@ -243,9 +256,14 @@ class PolicyGate(Gate):
                 counts.latest[TaskKind.EVALUATE] = evaluation
             else:
                 order = order.model_copy(update={"evaluate": False})
-        if kind is TaskKind.FINISH and order.baseline and (ticket != counts.latest[kind] or self._record.recall(kind, self._key)):
-            log_event("baseline_skipped", at="warning", why="the policy allows one comparison for its number of rounds")
-            order = order.model_copy(update={"baseline": None})  # its progress would show whether the task fails on this model
+        if kind is TaskKind.FINISH and order.baseline is not None:
+            attempts = counts.calls.setdefault(_BASELINE, [])
+            # The duration of a canceled attempt can show whether the task fails on a chosen model.
+            if ticket != counts.latest[kind] or attempts.count(ticket.number) >= MAX_FAILURES or self._record.recall(kind, self._key):
+                log_event("baseline_skipped", at="warning", why="the policy allows one comparison for its number of rounds")
+                order = order.model_copy(update={"baseline": None})
+            else:
+                attempts.append(ticket.number)
         if kind is not TaskKind.TRAIN and TaskKind.TRAIN in counts.latest:  # this may discard the client state of the stored update
             counts.latest[TaskKind.TRAIN] = Ticket(counts.latest[TaskKind.TRAIN].number)
         self._record.save()
@@ -281,7 +299,8 @@ class PolicyGate(Gate):
     def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:
         """Apply the thresholds, count a failure, and store the answer durably."""
         kind, own = order.kind, answer.report
-        self._log("answered", sync=False, kind=kind, round=order.round, report=_dump(own), **describe_arrays(answer.weights or answer.body))
+        file = answer.weights or answer.body
+        self._log("answered", sync=False, kind=kind, round=order.round, report=_dump(own), **describe_bytes(file), **describe_arrays(file))
         if kind is TaskKind.FINISH:  # the site keeps each model that it is handed, but reports only on the first
             if self._ticket != self._counts.latest[kind]:
                 return Contribution(UpdateReport(base=own.base, samples=self._registered.samples))
@@ -358,8 +377,8 @@ class PolicyGate(Gate):
         return hello
 
     def clear_progress(self, done: float) -> float:
-        """Round to tenths, because the exact fraction shows the number of batches."""
-        return round(done, 1)
+        """Report only that of a training, in tenths, because the exact fraction shows the number of batches."""
+        return round(done, 1) if self._method else 0.0
 
     def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:
         """Return the listed fields of a report, once the audit log has them on disk."""

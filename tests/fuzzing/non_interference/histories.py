@@ -53,7 +53,7 @@ class Move:
 
 
 class History:
-    """The site, which has the index 0, has approved `policy`. The coordinator announces `welcome` and makes the `moves`."""
+    """The site, whose index is 0 if it trains, has approved `policy`. The coordinator announces `welcome` and makes the `moves`."""
 
     def __init__(self, seed):
         self.seed, self.kind = seed, list(JOBS)[seed % len(JOBS)]
@@ -94,7 +94,7 @@ class History:
             terms["encoding"] = {"exact_bytes": 2**20 if job.methods else 80} | (limit if self._does("limit the updates") else {})
             masking = {"format": SUM_FORMAT, "entrypoint": job.entrypoint, "min_epochs": 1, "max_epochs": 2}
             terms["masking"] = masking | {"minimum_cohort": 3, "colluding": 1, "per_round": 3 if self._does("sample") else None}
-        return Welcome(session="", run_id="", index=0, heartbeat_seconds=5, **terms)
+        return Welcome(session="", run_id="", index=0 if job.trains else self.sites, heartbeat_seconds=5, **terms)
 
     def _draw_model(self):
         if self.models and self._does("reuse the model"):

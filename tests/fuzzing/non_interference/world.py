@@ -68,7 +68,7 @@ class _World:
         (folder / "site.json").write_text(json.dumps(history.policy))
         (folder / "stays.csv").write_text(make_table(records))
         options = {"entrypoint": history.job.entrypoint, "job": "study", "policy": folder / "site.json", "site_dir": folder}
-        self._site = _TappedSite(0, self, folder, **options)
+        self._site = _TappedSite(history.welcome.index, self, folder, **options)
 
     @property
     def _welcome(self):
