@@ -125,6 +125,7 @@ def _allow(policy: dict[str, Any], hub: dict[str, str], offer: Offer, methods: S
     rule |= {"name": offer.name, "approval": "each" if rule.get("approval") == "each" else "once", "entrypoint": offer.entrypoint}
     rule["parameters"] = {name: [value] if value == "any" else value for name, value in offer.parameters.items()}
     rule["limits"] = {**rule.get("limits", {}), "epochs": offer.epochs, "rounds": offer.rounds}
+    rule["limits"] |= {} if offer.cohort is None else {"minEpochs": offer.cohort.min_epochs}
     if listed := [name for name in methods if name != "train"]:
         rule["methods"] = {name: {} for name in listed} | rule.get("methods", {})
     rule |= {"secureAggregation": "required"} if offer.masked else {}

@@ -162,12 +162,14 @@ class Offer(_Message):
     """All other terms that the site's workers will be given; see `list_settings`."""
     initial_weights: str | None = Field(None, max_length=64)
     """SHA-256 of the start file. Empty if the job has a start file but does not pin it."""
+    replicas: int = Field(1, ge=1, le=MAX_WORKERS)
+    """Number of workers that train. A task may select its share of the data by it."""
     per_round: int | None = None
     """``quorum.workersPerRound``."""
     rounds: int = Field(ge=1)
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
-    algorithm: str
+    algorithm: str = Field(max_length=64)
     """How the updates are combined (``spec.aggregation.algorithm``, or ``strategy``)."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = ()
     """Methods of the task that the job's strategy may call. Empty if it has no strategy."""
@@ -221,9 +223,10 @@ class Offer(_Message):
             disclosure=spec.task.disclosure,
             settings=list_settings(make_welcome(spec, "", evaluator=None if trains else 0)),
             initial_weights=spec.task.initial_weights and (spec.task.initial_weights_sha256 or ""),
+            replicas=spec.clients,
             per_round=spec.quorum.workers_per_round,
             rounds=spec.rounds,
-            epochs=spec.workload.ceiling,
+            epochs=spec.workload.longest,
             algorithm=spec.algorithm_name,
             methods=spec.strategy.methods if trains and spec.strategy is not None else (),
             masked=trains and spec.masking is not None,

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
@@ -30,6 +31,7 @@ from fedcore.protocol.messages import (
 from fedcore.sites.offers import list_settings
 from fedcore.tasks.disclosure import Disclosure, find_disclosure
 from fedcore.tasks.errors import InvalidParameterError
+from fedcore.tasks.project import is_script
 from fedcore.tasks.task import DatasetRules
 
 if TYPE_CHECKING:
@@ -144,6 +146,7 @@ class ApprovedTerms(Model):
     privacy: PrivacyPlan | None = None
     slots: int = Field(ge=1)
     """Number of the site's workers, which share the privacy budget."""
+    replicas: int = Field(ge=1)
     settings: dict[str, str]
 
     def check(self, welcome: Welcome) -> list[str]:
@@ -242,6 +245,19 @@ class JobRule(Model):
             if (allowed := self.parameters.get(name, ())) != "any" and value not in ({allowed} if isinstance(allowed, str) else allowed)
         ]
 
+    def pin(self, welcome: Welcome) -> Welcome:
+        """Return a welcome with the approved values of the terms that may change while a job runs.
+
+        With a schedule of its choice, a coordinator could shrink all updates but one, and with a number of workers, a task's share of rows.
+        """
+        if self.approved is None:
+            return welcome
+        planned = self.limits.rounds * self.limits.epochs if is_script(self.entrypoint) else None
+        is_scalable = welcome.masking is None and welcome.evaluator is None
+        return welcome.model_copy(
+            update={"planned_epochs": planned, "replicas": self.approved.replicas if is_scalable else welcome.replicas}
+        )
+
     def check_reply(self, method: str, size_bytes: int) -> list[str]:
         """Return the policy violations in the size of a reply."""
         if (limits := self.methods.get(method)) is None or size_bytes <= limits.reply_bytes:
@@ -280,8 +296,14 @@ class JobRule(Model):
             return ["its hub does not name the other sites"]
         if not offer.cohort.is_consistent:
             return ["not every partner has its own slots and key"]
-        if offer.settings.get("masking.per_round", "None") != str(offer.cohort.per_round):
-            return ["its terms contradict each other about sampling"]
+        shown = {
+            "masking.min_epochs": offer.cohort.min_epochs,
+            "masking.max_epochs": offer.epochs,
+            "masking.per_round": offer.cohort.per_round,
+        }
+        for name, value in {**shown, "replicas": offer.cohort.workers}.items():
+            if offer.settings.get(name, json.dumps(value)) != json.dumps(value):
+                return [f"its terms contradict each other in {name}"]
         if problem := offer.cohort.members(self.members).problem:
             return [problem]
         smallest = offer.cohort.smallest
@@ -420,6 +442,8 @@ class SitePolicy(Model):
         """Do the same for the terms that a coordinator announces to a worker."""
         grant = self._admit(rule, welcome, list_settings(welcome), trains=welcome.evaluator is None)
         problems = [] if rule.approved is None else rule.approved.check(welcome)
+        if rule.approved is not None and not rule.evaluate_only and (welcome.evaluator is not None or welcome.index >= welcome.replicas):
+            problems.append("it was approved for training, but would make this site a validation site")
         if grant.disclosure.needs_masks and welcome.replicas >= 3 and welcome.masking is None:
             problems.append("statistics of three or more sites need security.secureAggregation.mode: required")
         if problems:

@@ -227,7 +227,9 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, installed: str, folde
         "evaluate_only": offer.evaluate_only,
         "dataset": grant.name,
         "methods": {name: limits for name, limits in rule.methods.items() if name in {"train", *offer.methods}},
-        "approved": ApprovedTerms(privacy=offer.privacy, slots=max(len(set(offer.indexes)), 1), settings=offer.settings),
+        "approved": ApprovedTerms(
+            privacy=offer.privacy, slots=max(len(set(offer.indexes)), 1), replicas=offer.replicas, settings=offer.settings
+        ),
     }
     if cohort is not None:
         exact |= {"roster": rule.roster or _roster_file(folder, cohort), "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
@@ -536,7 +538,7 @@ class SiteRunner:
     def _judge(self, job: _Job, approval: Approval | None) -> None:
         """Decide on a job, and start or stop its workers."""
         policy, offer = self._policy, job.offer
-        if job.scanned != (offer.entrypoint, self._own_files):  # the policy has changed
+        if job.scanned != (offer.entrypoint, self._own_files):  # the policy or the code has changed
             self._scan(job)
         if policy is None:
             decision = SiteDecision("refused", "the policy cannot be used")
@@ -551,7 +553,11 @@ class SiteRunner:
         why = decision.why.replace(_DEVIATED, job.held or _DEVIATED)
         if _CODE_CHANGED in why and approval is not None and approval.files:
             why = why.replace(_CODE_CHANGED, f"{_CODE_CHANGED}: {describe_changes(approval.files, job.files.digests)}")
-        decision = self._check_partners(job, decision._replace(why=why))
+        code, decision = job.code, self._check_partners(job, decision._replace(why=why))
+        if code and job.code not in {"", code}:  # the decision rests on an old scan, and a person would approve the wrong checksum
+            job.scanned = None
+            self._judge(job, approval)
+            return
         self._set_state(job, decision)
         wanted, job.grant, grant = "", decision.grant, decision.grant if decision.state == "approved" else None
         if policy is not None and grant is not None:

@@ -24,6 +24,8 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None)
         **({"dataset": offer.dataset} if grant is None else _describe_data(grant)),
         "work": ("evaluation only" if evaluates else f"{offer.rounds} rounds, up to {offer.epochs:g} epochs in each") + f"; {evaluations}",
         "slots": ", ".join(map(str, offer.indexes)) or "none",
+        "workers": str(offer.replicas if offer.cohort is None else offer.cohort.workers),
+        "unequal work": _describe_unequal_work(offer),
         "start file": None if offer.initial_weights is None else f"{offer.initial_weights or 'yes'}, according to the hub",
         "combined by": offer.algorithm,
         "methods": ", ".join(offer.methods),
@@ -51,6 +53,12 @@ def _describe_data(grant: Grant) -> dict[str, str | None]:
         "columns": unchecked if disclosure.columns is None else ", ".join(disclosure.columns),
         "disclosure": str(disclosure),
     }
+
+
+def _describe_unequal_work(offer: Offer) -> str | None:
+    if offer.cohort is None or offer.cohort.min_epochs >= offer.epochs / 2:
+        return None
+    return f"partners may be told to train only {offer.cohort.min_epochs:g} epochs, and their updates then hardly hide this site's"
 
 
 def _describe_reveal(reveal: Reveal, offer: Offer) -> str:

@@ -571,6 +571,11 @@ class Workload(Model):
         """The effective ``maxEpochs``."""
         return self.epochs if self.max_epochs is None else self.max_epochs
 
+    @property
+    def longest(self) -> float:
+        """The maximum number of epochs that the policy can assign in a round."""
+        return self.epochs if self.policy == "fixed" else self.ceiling
+
     @model_validator(mode="after")
     def _ordered(self) -> Self:
         if self.min_epochs > self.epochs:
@@ -1093,7 +1098,7 @@ class Spec(Model):
             format=SUM_FORMAT,
             entrypoint=self.task.worker_entrypoint,
             min_epochs=workload.epochs if workload.policy == "fixed" else workload.min_epochs,
-            max_epochs=workload.epochs if workload.policy == "fixed" else workload.ceiling,
+            max_epochs=workload.longest,
             minimum_cohort=max(secure.minimum_cohort, secure.colluding + 2),
             colluding=secure.colluding,
             per_round=self.quorum.workers_per_round,
@@ -1180,7 +1185,7 @@ class Spec(Model):
     @property
     def planned_epochs(self) -> float | None:
         """For a script: the number of epochs that a worker trains in the whole job if it is never late."""
-        return None if self.task.script is None else self.rounds * self.workload.ceiling
+        return None if self.task.script is None else self.rounds * self.workload.longest
 
     @property
     def step_order(self) -> StepOrder:

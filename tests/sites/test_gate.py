@@ -135,12 +135,12 @@ def test_a_metric_that_comes_and_goes_under_masks_counts_as_a_failure(lead):
     assert (len(reports), lead.status.cause) == (4, PublicCause.FAILURES)
 
 
-@pytest.mark.parametrize("changes", ["parameters", "replicas"])
+@pytest.mark.parametrize("changes", ["parameters", "replicas", "samples"])
 def test_registering_again_and_again_is_no_way_to_ask_for_counts(lead, changes):
     lead.rule["parameters"], counts = {"from": "any"}, []
     for age in range(1, 7):
         lead.welcome |= {"run_id": str(age), changes: {"from": str(age)} if changes == "parameters" else age}
-        lead.task = type("Subset", (Clinic,), {"samples": lambda _self, age=age: 40 - age * (changes == "replicas")})
+        lead.task = type("Subset", (Clinic,), {"samples": lambda _self, age=age: 40 - age * (changes == "samples")})
         lead.ask()
         counts.append(lead.hello["samples"])
     assert (np.count_nonzero(counts), lead.status.cause) == (4, PublicCause.FAILURES)
@@ -180,7 +180,7 @@ def test_canceled_baselines_are_no_source_of_questions(lead):
 @pytest.mark.parametrize("announced", [{"planned_epochs": 1e9}, {"planned_epochs": 1e-9}, {}], ids=str)
 def test_the_schedule_of_a_script_follows_the_approval(lead, announced):
     """A partner whose learning rate is near zero would hide nothing in the sum."""
-    lead.rule |= {"entrypoint": "train.py", "approved": {"slots": 1, "settings": {"seed": "0"}}}
+    lead.rule |= {"entrypoint": "train.py", "approved": {"slots": 1, "replicas": 3, "settings": {"seed": "0"}}}
     lead.welcome |= announced
     lead.ask(entrypoint="train.py")
     assert lead.context.planned_epochs == 9 * 5
@@ -190,6 +190,22 @@ def test_the_schedule_of_a_script_follows_the_approval(lead, announced):
 def test_the_coordinator_cannot_choose_the_index_of_a_task(lead, terms):
     lead.welcome |= terms
     assert refusal(lead) == "the task would get the index 7, but this is slot 0"
+
+
+def test_the_share_and_the_role_of_a_task_follow_the_approval(lead):
+    lead.rule["approved"] = {"slots": 1, "replicas": 2, "settings": {"seed": "0"}}
+    lead.welcome |= {"index": 1, "replicas": 247}
+    lead.ask(index=1)
+    assert lead.context.replicas == 2
+    lead.welcome |= {"replicas": 1, "evaluator": 0}
+    assert "approved for training" in refusal(lead, index=1)
+
+
+def test_an_answer_is_not_sent_again_under_other_terms(lead):
+    """A job that has since been approved with differential privacy would otherwise get an exact answer."""
+    assert len(lead.ask(lead.order("train", 1))) == 1
+    lead.welcome |= {"run_id": "another", "clip_norm": 0.1}
+    assert (lead.ask(lead.order("train", 1)), lead.status.cause) == ([], PublicCause.ROLLBACK)
 
 
 def test_a_full_disk_costs_nothing_but_the_request_stays_booked(lead):

@@ -85,6 +85,7 @@ def test_public_keys_get_into_the_job_and_private_ones_stay(replies):
     for secret in secrets:
         line = max(secret.read_bytes().splitlines(), key=len)
         assert [path for path, content in files().items() if line in content] == [secret]
+    assert read_policy(Path("a/site.yaml")).jobs[0].limits.min_epochs == 0.5
     (hub,) = read_policy(Path("a/site.yaml")).hubs
     assert (hub.key, hub.ca_file.read_text()) == (site("coordinator", "hub/token.key").strip(), Path("hub/ca.pem").read_text())
     assert HubDirectory(Path("hub")).coordinator_options()[1]["FEDCORE_PORT"] == "8470"

@@ -14,9 +14,10 @@ from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.sites.gate.audit import write_audit
-from fedcore.sites.offers import Offer
+from fedcore.sites.offers import ExpectedCode, Offer
 from fedcore.sites.policy import HubAddress
 from fedcore.sites.runner import SiteRunner, SiteSettings
+from fedcore.sites.same_code import read_code
 from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
 from fedcore.worker.diagnosis import diagnose
@@ -92,6 +93,17 @@ def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_
 
 def test_a_hub_cannot_probe_which_packages_are_installed(site):
     assert len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
+
+
+def test_corrected_code_is_put_up_for_approval_with_its_new_checksum(site, tmp_path):
+    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
+    expected = ExpectedCode(files=read_code(RULE["entrypoint"]), pinned=True)
+    (tmp_path / "code/paused_task.py").write_text("RATE = 10")
+    assert site.offer(code=expected) == "refused"
+    (tmp_path / "code/paused_task.py").write_text("")
+    assert site.look()[0] == "waiting"
+    approve(job="study", state_dir=tmp_path / "state", yes=True)
+    assert site.offer(code=expected) == "approved"
 
 
 def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):

@@ -9,6 +9,7 @@ from fedcore.engine.welcome import make_welcome
 from fedcore.sites.offers import CohortTerms, Offer, Partner
 from fedcore.sites.policy import HubAddress, SitePolicy
 from fedcore.sites.runner import Approval, SiteRunner, SiteSettings, decide, narrow
+from fedcore.sites.terms import describe_terms
 from fedcore.spec import Spec
 
 CODE = "c" * 64
@@ -113,6 +114,28 @@ def test_other_terms_need_a_new_approval_and_a_worker_refuses_them(before, after
 def test_partners_that_cannot_be_in_a_sum_do_not_inflate_it(indexes, key):
     offer = secure_offer(sites=(*secure_offer().cohort.sites, Partner(name="extra", indexes=indexes, public_key=key)))
     assert decide(policy(), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", "not every partner has its own slots and key")
+
+
+@pytest.mark.parametrize("name", ["masking.max_epochs", "masking.min_epochs", "masking.per_round", "replicas"])
+def test_the_terms_that_members_sign_are_those_that_the_approval_shows(name):
+    offer = secure_offer().model_copy(update={"settings": {name: "3"}})
+    assert decide(policy(), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", f"its terms contradict each other in {name}")
+
+
+@pytest.mark.parametrize("min_epochs", [0, 1])
+def test_the_approval_warns_if_partners_may_hardly_train(min_epochs):
+    assert ("unequal work" in dict(describe_terms(secure_offer(min_epochs=min_epochs), policy(), None))) == (min_epochs == 0)
+
+
+@pytest.mark.parametrize(("workload", "epochs"), [("fixed", 1), ("aimd", 4)])
+def test_an_honest_offer_agrees_with_what_its_members_sign(workload, epochs):
+    workers = {"replicas": 3, "sites": [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]}
+    job = {"rounds": 2, "task": {"script": {"path": "a.py"}}, "workers": workers, "workload": {"policy": workload, "maxEpochs": 4}}
+    spec = Spec.model_validate_json(json.dumps(job))
+    offer = Offer.of(spec, spec.workers.sites[0], uid="0", name="study-7", coordinator_key="")
+    (rule,) = narrowed(offer, entrypoint="a.py", parameters=offer.parameters).jobs
+    assert rule.check(offer, CODE) == []
+    assert rule.pin(make_welcome(spec, "run")).planned_epochs == spec.planned_epochs == 2 * epochs
 
 
 def test_an_approval_covers_a_new_field_of_an_offer():

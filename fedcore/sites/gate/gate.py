@@ -24,7 +24,6 @@ from fedcore.sites.gate import allowlist
 from fedcore.sites.gate.audit import AUDIT, SMALL_BYTES, describe_arrays, describe_bytes, write_audit
 from fedcore.sites.gate.requests import RequestRecord, Ticket
 from fedcore.sites.policy import REFUSED, MethodLimits, read_policy
-from fedcore.tasks.project import is_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -172,6 +171,7 @@ class PolicyGate(Gate):
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse terms that the policy does not allow, and return the options with its settings."""
+        welcome = self._welcome = self._rule.pin(welcome)
         try:
             self._grant = grant = self._policy.admit_welcome(self._rule, welcome)
             options = grant.apply(super().admit_job(welcome)[1])
@@ -180,10 +180,6 @@ class PolicyGate(Gate):
         for index in (welcome.index, *([] if welcome.evaluator is None else [welcome.replicas + welcome.evaluator])):
             if options.index not in {None, index}:  # it selects the task's share of the data
                 raise self._refusal(f"the task would get the index {index}, but this is slot {options.index}")
-        if self._rule.approved is not None:  # with a schedule of its choice, the coordinator could shrink all updates but one
-            planned = self._rule.limits.rounds * self._rule.limits.epochs if is_script(options.entrypoint) else None
-            welcome = welcome.model_copy(update={"planned_epochs": planned})
-        self._inputs = [sorted(welcome.parameters.items()), welcome.seed, welcome.index, welcome.evaluator, grant.name]
         self._log(
             "joined",
             dataset=grant.name,
@@ -198,7 +194,11 @@ class PolicyGate(Gate):
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
         counts = self._counts = self._record.counts
         counts.approved_failures = max(counts.approved_failures, min(self._options.approve_failures, counts.failures))
-        self._count_change("terms", self._inputs, "the task is created with other parameters than before")
+        terms = [self._grant.name, {name: value for name, value in self._welcome.terms.items() if name != "run_id"}]
+        if counts.shown.get("terms") != _digest(terms):  # an earlier answer may lack a protection that applies now
+            counts.latest = {kind: Ticket(ticket.number) for kind, ticket in counts.latest.items()}
+        self._count_change("terms", terms, "the job has other terms than before")
+        self._count_change("replicas", self._welcome.replicas, "the job has another number of workers than before")
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Round the sample counts, and refuse to take part with too few."""
@@ -273,7 +273,7 @@ class PolicyGate(Gate):
     def _key(self) -> str:
         """Identifies an answer. One from before an approved rollback, or before the site changed its code or its counts, is obsolete."""
         samples = 0 if self._is_relay else (self._registered.samples, self._registered.eval_samples)
-        return json.dumps([self._ticket, self._counts.rollbacks, self.code_sha256, samples, self._protection.hides_metrics])
+        return json.dumps([self._ticket, self._counts.rollbacks, self.code_sha256, samples])
 
     # -- answers ---------------------------------------------------------------------------------------------------------------------------
 
@@ -356,7 +356,7 @@ class PolicyGate(Gate):
 
     def _count_change(self, subject: str, value: object, problem: str) -> None:
         """Count it as a failure if something that no mask hides differs from last time."""
-        digest = hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]
+        digest = _digest(value)
         if self._counts.shown.setdefault(subject, digest) != digest:
             self._check_failures()
             self._counts.shown[subject] = digest
@@ -462,6 +462,10 @@ class PolicyGate(Gate):
 def make_gate(options: WorkerOptions, *, relay: bool = False) -> Gate:
     """Return the gate of a worker or relay."""
     return (Gate if options.policy is None else PolicyGate)(options, relay=relay)
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
 
 
 def _epochs(order: TaskOrder) -> float:

@@ -90,10 +90,10 @@ class _World:
             return {}
         if self._interferes("lose the session"):
             raise RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
-        if self._interferes("kill"):
-            raise Killed
         if method == "heartbeat":
             return {"superseded": self._interferes("cancel"), "deadline_seconds": 60.0}
+        if self._interferes("kill"):  # not in a heartbeat: raised inside the task, it would pass for the task's own error
+            raise Killed
         if self._interferes("lose the reply"):
             raise TransientError("connection reset")
         return {"result": "rejected" if self._interferes("reject") else "accepted"}
