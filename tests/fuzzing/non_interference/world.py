@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.client.transport.errors import TransientError
+from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.integrations.scripts import loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
@@ -89,7 +89,7 @@ class _World:
         if method == "leave":
             return {}
         if self._interferes("lose the session"):
-            raise RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
+            raise HttpStatusError(401, "") if method == "upload" else RpcFaultError(FaultCode.UNKNOWN_SESSION, "register again")
         if method == "heartbeat":
             return {"superseded": self._interferes("cancel"), "deadline_seconds": 60.0}
         if self._interferes("kill"):  # not in a heartbeat: raised inside the task, it would pass for the task's own error
