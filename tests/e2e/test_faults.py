@@ -49,7 +49,8 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namesp
     exits = {one.index: (one.last_exit.reason, one.last_exit.exit_code) for one in status.worker_indexes}
     assert exits[1] == ("OOMKilled", 137)
     assert exits[2] == ("Error", 1)
-    assert {"WorkerRestarted", "WorkerDisrupted"} <= set(job.events())
+    job.wait_event("WorkerRestarted")
+    job.wait_event("WorkerDisrupted")
     message = fatal.condition("Failed")[2]
     assert "worker-1 ended with exit code 2" in message
     assert fatal.status().restarts == 0
@@ -140,7 +141,7 @@ def test_a_coordinator_lost_five_times_counts_nothing_twice(operator, cluster, n
     assert [began for last, began in run.resumed() if began != last + 1] == []
     assert len(run.resumed()) == LOSSES
     assert status.result.sha256 == calm.status().result.sha256, "the model is that of a run without faults, to the byte"
-    assert "CoordinatorRestarted" in job.events()
+    job.wait_event("CoordinatorRestarted")
     assert "RestartedFromRoundOne" not in job.events()
     record_figure(f"coordinator deleted {LOSSES} times: rounds that were closed and are lost", 0, "rounds")
     record_figure(f"coordinator deleted {LOSSES} times: rounds that were open and begin anew", run.reopened(), "rounds")

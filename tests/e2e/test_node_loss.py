@@ -108,7 +108,7 @@ def test_a_node_is_cut_off_and_comes_back(operator, local_cluster, namespace, nu
         "plain": (0, 1, 0),
         "kept": (0, 1, 0),
     }
-    assert "RestartedFromRoundOne" in plain.events()
+    plain.wait_event("RestartedFromRoundOne")
     run.check(ROUNDS["kept"])
     assert [began for last, began in run.resumed() if began != last + 1] == []
     assert _overlap(history, "kept-coordinator-1", "kept-coordinator-2") <= 0, "two coordinators never share a volume"

@@ -18,7 +18,7 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
     status = job.status()
     assert (status.result.reason, status.result.rounds, len(status.result.sha256)) == ("Completed", 10, 64)
     job.wait_event("Completed")
-    assert "Started" in job.events()
+    job.wait_event("Started")
     marks = job.get("fj", "mnist")["metadata"]
     assert "finalizers" not in marks
     assert not [name for name in marks.get("annotations", {}) if "kopf" in name]
@@ -52,7 +52,7 @@ def test_without_a_volume_an_evicted_coordinator_begins_again_and_says_so(operat
     assert job.wait_end() == "Completed", operator.log()
     coordinator = job.status().coordinator
     assert (coordinator.attempt, coordinator.disruptions, coordinator.restarts) == (2, 1, 0)
-    assert "RestartedFromRoundOne" in job.events()
+    job.wait_event("RestartedFromRoundOne")
 
 
 def test_an_operator_killed_again_and_again_changes_nothing(operator, cluster, namespace):

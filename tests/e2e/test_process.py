@@ -198,7 +198,7 @@ def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
         asyncio.run(_wrong_data(place.cluster, job))
         status = job.status()
         assert (status.phase, status.workers.disruptions, status.restarts) == ("Succeeded", 1, 0)
-        assert "NotAccepted" in job.events()
+        job.wait_event("NotAccepted")
         assert operator.events("pass_failed") == [], operator.log()
         assert operator.stop() == 0
     job.kubectl("delete", "fj", "wrong")

@@ -54,7 +54,7 @@ class EventRecorder:
             manifest = self._manifest(job, event)
             if manifest["metadata"]["name"] not in self._unique_names:
                 self._pending.append(manifest)
-            if event.unique:
+            if event.key is not None:
                 self._unique_names.add(manifest["metadata"]["name"])
         while len(self._pending) > MAX_PENDING:
             _log_lost(job, self._pending.pop(0), "too many events are pending")
@@ -71,8 +71,8 @@ class EventRecorder:
         return True
 
     def _manifest(self, job: StoredJob, event: KubeEvent) -> Manifest:
-        identity = f"{job.uid}/{event.reason}{event.continuations or ''}"
-        suffix = hashlib.sha256(identity.encode()).hexdigest()[:16] if event.unique else secrets.token_hex(8)
+        identity = f"{job.uid}/{event.reason}{event.key}"
+        suffix = hashlib.sha256(identity.encode()).hexdigest()[:16] if event.key is not None else secrets.token_hex(8)
         return {
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",

@@ -1,7 +1,7 @@
 """Kubernetes events of a job: the differences between its old and its new status.
 
 They are posted after the new status was written. The next reconcile starts from that status, so no event is posted twice.
-If the operator stops in between, the events are lost, except for the one that users act on: see `recent_end_events`.
+If the operator stops in between, its successor derives those that users act on from the status alone: see `recent_events`.
 """
 
 from __future__ import annotations
@@ -11,17 +11,18 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import first_names
+from fedcore.spec import Status
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, has_trained, is_finished, is_queued, is_true
+from fedcore_operator.api.job import Job
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from datetime import datetime
 
-    from fedcore.spec import Status
     from fedcore.spec.status import WorkerIndex
-    from fedcore_operator.api.job import Job, StoredJob
+    from fedcore_operator.api.job import RejectedJob, StoredJob
     from fedcore_operator.controller.observation import CreateFailure
 
 _RECENT = timedelta(minutes=10)
@@ -35,16 +36,16 @@ class KubeEvent:
     type: Literal["Normal", "Warning"]
     reason: str
     message: str
-    unique: bool = False
-    """Whether this is the only event with its reason and ``continuations``. Its name is then fixed, so posting it again has no effect."""
-    continuations: int = 0
+    key: str | None = None
+    """Identifies the event among those with its reason. If it is set, the event's name is fixed, so posting it again has no effect."""
 
 
 def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]:
     """Return the events for a change of the status."""
     return (
         *_acceptance(before, after),
-        *_start_and_suspension(before, after),
+        *_suspension(before, after),
+        *_start(before, after),
         *_queue(before, after),
         *_coordinator_restart(job, before, after),
         *_worker_restarts(job, before, after),
@@ -59,10 +60,29 @@ def rejected_job_events(before: Status, after: Status) -> tuple[KubeEvent, ...]:
     return (*_acceptance(before, after), *_end(before, after))
 
 
-def recent_end_events(status: Status, now: datetime) -> tuple[KubeEvent, ...]:
-    """Return the event for the end of a job again if the end is recent, in case it has not been posted."""
-    is_recent = status.completion_time is not None and now - status.completion_time < _RECENT
-    return tuple(_end_of(status)) if is_recent else ()
+def recent_events(job: Job | RejectedJob, now: datetime) -> Iterator[KubeEvent]:
+    """Yield the events for a job's refusal, start, latest restarts and end again, in case they have not been posted."""
+    status = job.status
+
+    def is_recent(time: datetime | None) -> bool:
+        return time is not None and now - time < _RECENT
+
+    if is_finished(status):
+        yield from _end_of(status) if is_recent(status.completion_time) else ()
+        return
+    yield from _acceptance(Status(), status)
+    yield from _start(Status(), status) if is_recent(status.start_time) else ()
+    if isinstance(job, Job):
+        last = status.coordinator.last_exit
+        if last is not None and is_recent(last.time) and status.coordinator.restarts + status.coordinator.disruptions:
+            yield _coordinator_restarted(job, status, f"an attempt ended ({last.reason})")
+        quiet = tuple(one for one in status.worker_indexes if one.last_exit is None or not is_recent(one.last_exit.time))
+        yield from _worker_restarts(job, Status(worker_indexes=quiet), status)
+
+
+def _key(status: Status, *parts: object) -> str:
+    """Return a `KubeEvent.key` that differs after a job has been continued."""
+    return "/".join(map(str, ["" if status.continuation is None else status.continuation.count, *parts]))
 
 
 def continued_event(job: Job) -> KubeEvent:
@@ -96,17 +116,22 @@ def _acceptance(before: Status, after: Status) -> Iterator[KubeEvent]:
     if new is None or new.status == "True":
         return
     if old is None or (old.status, old.reason, old.message) != (new.status, new.reason, new.message):
-        yield KubeEvent("Warning", "NotAccepted", f"{new.reason}: {new.message}")
+        yield KubeEvent(
+            "Warning", "NotAccepted", f"{new.reason}: {new.message}", _key(after, new.last_transition_time, new.reason, new.message)
+        )
 
 
-def _start_and_suspension(before: Status, after: Status) -> Iterator[KubeEvent]:
+def _suspension(before: Status, after: Status) -> Iterator[KubeEvent]:
     was_suspended, suspended = is_true(before, ConditionType.SUSPENDED), condition(after, ConditionType.SUSPENDED)
     if suspended is not None and suspended.status == "True" and not was_suspended:
         yield KubeEvent("Normal", "Suspended", suspended.message)
     elif suspended is not None and suspended.status == "False" and was_suspended:
         yield KubeEvent("Normal", "Resumed", suspended.message)
+
+
+def _start(before: Status, after: Status) -> Iterator[KubeEvent]:
     if after.coordinator.started and not before.coordinator.started and after.coordinator.attempt == 1:
-        yield KubeEvent("Normal", "Started", f"the coordinator's address is {after.coordinator.address}")
+        yield KubeEvent("Normal", "Started", f"the coordinator's address is {after.coordinator.address}", _key(after))
 
 
 def _queue(before: Status, after: Status) -> Iterator[KubeEvent]:
@@ -130,28 +155,28 @@ def _coordinator_restart(job: Job, before: Status, after: Status) -> Iterator[Ku
     message = (
         f"attempt {old.attempt} ended in round {0 if before.progress is None else before.progress.round} ({new.last_exit.reason}), {count}"
     )
+    yield _coordinator_restarted(job, after, message)
+
+
+def _coordinator_restarted(job: Job, status: Status, message: str) -> KubeEvent:
+    key = _key(status, status.coordinator.restarts + status.coordinator.disruptions)
     if keeps_checkpoints(job):
-        yield KubeEvent("Warning", "CoordinatorRestarted", f"{message}; the job continues from its latest checkpoint")
-    else:
-        yield KubeEvent("Warning", "RestartedFromRoundOne", f"{message}; the job has no checkpoint volume and starts again at round 1")
+        return KubeEvent("Warning", "CoordinatorRestarted", f"{message}; the job continues from its latest checkpoint", key)
+    return KubeEvent("Warning", "RestartedFromRoundOne", f"{message}; the job has no checkpoint volume and starts again at round 1", key)
 
 
 def _worker_restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
     known = {entry.index: entry for entry in before.worker_indexes}
     max_restarts = job.spec.workers.max_restarts_per_worker
 
-    def increased(count: Callable[[WorkerIndex], int]) -> list[WorkerIndex]:
-        return [entry for entry in after.worker_indexes if count(entry) > (count(known[entry.index]) if entry.index in known else 0)]
+    def increase(kind: Literal["Normal", "Warning"], reason: str, count: Callable[[WorkerIndex], int], remark: str) -> Iterator[KubeEvent]:
+        counted = [entry for entry in after.worker_indexes if count(entry)]
+        if entries := [entry for entry in counted if entry.index not in known or count(entry) > count(known[entry.index])]:
+            yield KubeEvent(kind, reason, f"{_list_workers(entries)}; {remark}", _key(after, [(one.index, count(one)) for one in counted]))
 
-    restarted = increased(lambda entry: entry.restarts)
-    if restarted:
-        yield KubeEvent("Warning", "WorkerRestarted", f"{_list_workers(restarted)}; each worker has {max_restarts} restarts")
-    disrupted = increased(lambda entry: entry.disruptions)
-    if disrupted:
-        yield KubeEvent("Normal", "WorkerDisrupted", f"{_list_workers(disrupted)}; disruptions do not count as restarts")
-    given_up = increased(lambda entry: entry.gave_up)
-    if given_up:
-        yield KubeEvent("Warning", "WorkerGaveUp", f"{_list_workers(given_up)}; no restarts left of {max_restarts}")
+    yield from increase("Warning", "WorkerRestarted", lambda entry: entry.restarts, f"each worker has {max_restarts} restarts")
+    yield from increase("Normal", "WorkerDisrupted", lambda entry: entry.disruptions, "disruptions do not count as restarts")
+    yield from increase("Warning", "WorkerGaveUp", lambda entry: entry.gave_up, f"no restarts left of {max_restarts}")
 
 
 def _list_workers(entries: list[WorkerIndex]) -> str:
@@ -190,8 +215,7 @@ def _end(before: Status, after: Status) -> Iterator[KubeEvent]:
 
 def _end_of(status: Status) -> Iterator[KubeEvent]:
     complete, failed = condition(status, ConditionType.COMPLETE), condition(status, ConditionType.FAILED)
-    continuations = 0 if status.continuation is None else status.continuation.count
     if complete is not None:
-        yield KubeEvent("Normal", complete.reason, complete.message, unique=True, continuations=continuations)
+        yield KubeEvent("Normal", complete.reason, complete.message, _key(status))
     elif failed is not None:
-        yield KubeEvent("Warning", failed.reason, failed.message, unique=True, continuations=continuations)
+        yield KubeEvent("Warning", failed.reason, failed.message, _key(status))

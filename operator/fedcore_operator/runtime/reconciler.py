@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
@@ -17,7 +18,7 @@ from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import dry_run_result, error_class, needs_dry_run, storage_problem
-from fedcore_operator.controller.events import recent_end_events
+from fedcore_operator.controller.events import recent_events
 from fedcore_operator.controller.observation import JobPods, Observation, parse_pod
 from fedcore_operator.controller.progress import belongs_to, poll_address
 from fedcore_operator.controller.reconcile import reconcile
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
     from fedcore_operator.controller.admission import DryRunResult
     from fedcore_operator.controller.observation import JobPod, ProgressPoll
+    from fedcore_operator.controller.reconcile import Decision
     from fedcore_operator.metrics.counters import OperatorCounters
     from fedcore_operator.runtime.cache import JobCache, JobKey
     from fedcore_operator.runtime.executor import Executor
@@ -79,6 +81,8 @@ class Reconciler:
         self.sites = SiteCache(kube)
         self._states: dict[JobKey, ExecutorState] = {}
         self._recorders: dict[JobKey, EventRecorder] = {}
+        self._unconfirmed: dict[JobKey, Decision] = {}
+        """Decisions whose status may have been written although the request failed. If so, their events are still due."""
         self._failures: dict[JobKey, int] = {}
         """Consecutive failed reconciles, for the backoff."""
         self._stale: set[JobKey] = set()
@@ -157,6 +161,8 @@ class Reconciler:
         log_event(
             "pass", at="debug", job=key.name, namespace=key.namespace, pods=len(pods), cpu_s=cpu_seconds, actions=len(decision.actions)
         )
+        unconfirmed = self._unconfirmed.get(key)
+        missed = unconfirmed.events if unconfirmed is not None and unconfirmed.status == job.status else ()
         if decision.status != job.status:
             written = await self._kube.write_status(job, decision.status)
             if written.status.code in {404, 409}:
@@ -167,12 +173,14 @@ class Reconciler:
                 self._queue.add(key)
                 return "requeue"
             if not written.ok:
+                self._unconfirmed[key] = replace(decision, events=(*missed, *decision.events))
                 raise ApiRequestError(f"cannot write the status: {written.status.message}", written.status.code)
             self._cache.store_job(written.body)
             self._counters.status_written(job, decision.status)
+        self._unconfirmed.pop(key, None)
         result: Literal["done", "requeue"] = "done"
         delay = None if decision.requeue_at is None else max(0.0, (decision.requeue_at - datetime.now(UTC)).total_seconds())
-        events = [*decision.events, *recent_end_events(job.status, now)]
+        events = [*missed, *recent_events(job, now), *decision.events]
         recorder = self._recorders.setdefault(key, EventRecorder(self._kube, self._settings.operator_pod, self._counters.event_posted))
         try:
             if not isinstance(job, RejectedJob) and decision.actions:
@@ -246,6 +254,7 @@ class Reconciler:
         self._cache.forget(key)
         self._states.pop(key, None)
         self._recorders.pop(key, None)
+        self._unconfirmed.pop(key, None)
         self._failures.pop(key, None)
         self._stale.discard(key)
         self._resync_at.pop(key, None)

@@ -276,6 +276,56 @@ def test_an_event_is_posted_later_if_the_api_server_is_unavailable(api):
     assert [event["reason"] for event in api.events.values()] == ["Started"]
 
 
+def end_pod(api, name, container):
+    reconcile(api, times=2)
+    state = {"terminated": {"exitCode": 1, "finishedAt": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}}
+    api.objects["Pod", name]["status"] = {"phase": "Failed", "containerStatuses": [{"name": container, "state": state}]}
+
+
+def forbid_pods(api):
+    create = api.create
+    api.create = lambda manifest, dry_run=False: asyncio.sleep(0, ApiResponse(403, {"message": "no"})) if dry_run else create(manifest)
+
+
+def delete_worker(api):
+    reconcile(api, times=2)
+    del api.objects["Pod", PODS[1]]
+
+
+CAUSES = {
+    "NotAccepted": forbid_pods,
+    "Started": reconcile,
+    "WorkerRestarted": lambda api: end_pod(api, PODS[1], "worker"),
+    "WorkerDisrupted": delete_worker,
+    "CoordinatorRestarted": lambda api: end_pod(api, PODS[0], "coordinator"),
+    "Suspended": lambda api: api.job["spec"].update(suspend=True),
+}
+
+
+@pytest.mark.parametrize(
+    ("reason", "process"),
+    [*((reason, "goes on") for reason in CAUSES), *((reason, "is replaced") for reason in CAUSES if reason != "Suspended")],
+)
+def test_an_event_is_posted_once_if_the_status_was_written_without_an_answer(api, reason, process):
+    CAUSES[reason](api)
+
+    async def write_silently(job, status):
+        del api.write_status
+        await api.write_status(job, status)
+        return ApiResponse(0, {"message": "no answer"})
+
+    async def scenario():
+        reconciler, _, _ = start(api)
+        api.write_status = write_silently
+        for _ in range(3 if process == "goes on" else 1):
+            await reconciler._reconcile_or_back_off(KEY)
+
+    asyncio.run(scenario())
+    for _ in range(2):
+        reconcile(api, times=2)
+    assert [event["reason"] for event in api.events.values()].count(reason) == 1
+
+
 def fail_job(api):
     """Let an operator end the job, and stop before it can post the event."""
     reconcile(api)
