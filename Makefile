@@ -22,7 +22,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures
+.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-13s %s\n", $$1, $$2 }'
@@ -159,6 +159,9 @@ dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures for do
 report-pictures: $(VENV)/.dev ## Draw the report of examples/trial, after its prepare.py; with HEART=folder also the live page of bench/heart.yaml
 	$(BIN)/python -m tests.reporting.pictures report examples/trial/job.yaml
 	$(if $(HEART),FEDCORE_DATA=$(abspath $(HEART)) PYTHONPATH=$(CURDIR) $(BIN)/python -m tests.reporting.pictures live-page bench/heart.yaml)
+
+console-pictures: $(VENV)/.dev ## Draw the pictures of docs/console.md from a real run of the study in docs/sites.md
+	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.console.pictures
 
 lock: $(BIN)/uv ## Update requirements.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --all-extras --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock

@@ -43,7 +43,10 @@ nav:
       - Glossary: glossary.md
       - Simulated clients: simulation.md
       - Sweeps and partitions: sweeps.md
-      - Several organizations: sites.md
+      - Set up a federation: sites.md
+      - The site console: console.md
+      - Run a site: site-policy.md
+      - Run a hub: hub.md
       - Relays: relays.md
       - What can the organizer learn?: disclosure.md
       - Privacy and secure aggregation: privacy.md

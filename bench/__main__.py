@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
+from bench.federation.kills import measure_federation
 from bench.heart import measure_heart
 from bench.latency import measure_latency
 from bench.line_coverage import measure_coverage
@@ -53,6 +54,11 @@ def parser() -> argparse.ArgumentParser:
     soak.add_argument("--faults", type=int, default=48, help="number of faults (48)")
     soak.add_argument("--seed", type=int, default=0)
     soak.add_argument("--keep", type=Path, metavar="FOLDER", help="copy the logs to this folder")
+
+    federation = benches.add_parser("federation", help="many jobs on one hub, while it and its sites are killed at random")
+    federation.add_argument("--jobs", type=int, default=20, help="number of jobs (20)")
+    federation.add_argument("--seed", type=int, default=0)
+    federation.add_argument("--keep", type=Path, metavar="FOLDER", help="work in this new folder, and keep it")
 
     scale = benches.add_parser("scale", help="cost per worker with many simulated workers, relative to 100 workers")
     _size(scale, workers=1000, mb=0.1)
@@ -199,6 +205,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_memory(given.workers or [4, 16, 64], given.mb or 100.0)
         case "soak":
             return measure_study(given.sites, given.rounds, given.faults, given.seed, given.keep)
+        case "federation":
+            return measure_federation(given.jobs, given.seed, given.keep)
         case "scale":
             return measure_scale(given.workers, given.mb, rounds=given.rounds, repeats=given.repeats)
         case "start":

@@ -131,7 +131,7 @@ spec:
                     minLength: 1
                     maxLength: 512
                   initialWeightsSha256:
-                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore site invite`` fills it in.
+                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore submit`` fills it in.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
@@ -197,6 +197,40 @@ spec:
                     maximum: 604800
                     default: 600
                 required: [entrypoint]
+              study:
+                description: What the sites' data stewards are told about the job. It can change at any time; each site then has to approve the job again.
+                type: object
+                properties:
+                  title:
+                    description: Title of the request. If empty, the job's name.
+                    type: string
+                    maxLength: 200
+                    default: ''
+                  purpose:
+                    description: Why the data is needed, in plain language.
+                    type: string
+                    maxLength: 2000
+                    default: ''
+                  contact:
+                    description: Who asks, and how to reach them.
+                    type: string
+                    maxLength: 300
+                    default: ''
+                  ethicsReference:
+                    description: Reference of the ethics approval.
+                    type: string
+                    maxLength: 200
+                    default: ''
+                  metrics:
+                    description: Metrics that the sites are asked to share if the task reports them, in addition to ``evaluation.metric``.
+                    type: array
+                    maxItems: 64
+                    default: [loss, accuracy, roc_auc]
+                    items:
+                      type: string
+                      minLength: 1
+                      maxLength: 64
+                    x-kubernetes-list-type: atomic
               project:
                 description: A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it.
                 type: object
@@ -226,6 +260,9 @@ spec:
                       pattern: ^[A-Za-z0-9][-A-Za-z0-9._,;<>=!~*+()'" \[\]]*$
                       maxLength: 256
                     x-kubernetes-list-type: atomic
+                  forSites:
+                    description: Offer the archive to the job's sites, because it has the task's code. Otherwise they never get it.
+                    type: boolean
                 required: [configMaps, sha256]
               rounds:
                 description: Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
@@ -392,18 +429,8 @@ spec:
                     description: The code that the sites must have. Can be changed while the job runs.
                     type: object
                     default:
-                      files: {}
                       mayDiffer: []
                     properties:
-                      files:
-                        description: Checksums of the task's Python files, as written by ``fedcore site invite``. If empty, the code that most sites have counts.
-                        type: object
-                        maxProperties: 201
-                        default: {}
-                        additionalProperties:
-                          type: string
-                          pattern: ^[0-9a-f]{16}$
-                          maxLength: 16
                       mayDiffer:
                         description: Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so ``["*"]`` allows any code.
                         type: array
@@ -1487,6 +1514,28 @@ spec:
                           type: string
                           maxLength: 512
                       required: [workers, reason]
+                    x-kubernetes-list-type: atomic
+                  siteReports:
+                    description: What the sites have said.
+                    type: array
+                    maxItems: 32
+                    items:
+                      description: What a site has last said about the job.
+                      type: object
+                      properties:
+                        site:
+                          description: Name of the site.
+                          type: string
+                          maxLength: 128
+                        reason:
+                          description: Why it does not take part at the moment, for example because it has yet to approve.
+                          type: string
+                          maxLength: 512
+                        note:
+                          description: The start of its note. Its FederatedSite has all of it.
+                          type: string
+                          maxLength: 512
+                      required: [site]
                     x-kubernetes-list-type: atomic
                   observedTime:
                     description: Time of the report.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from bench.experiments.experiment import Experiment
 
 _USAGE = 2
-_NEEDED = ("matplotlib", "jinja2")
+_NEEDED = ("matplotlib",)
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -163,7 +163,7 @@ class Study:
         """Approve the job at each site. Nobody is there to approve anything later."""
         deadline = time.monotonic() + _STUCK_SECONDS
         for name in self.names:
-            file = self.folder / name / "site/jobs.json"
+            file = self.folder / name / "site/private/jobs.json"
             while not (file.exists() and json.loads(file.read_bytes())["jobs"]) and time.monotonic() < deadline:
                 time.sleep(0.1)
             self._ask(name, "site", "approve", "soak", "--yes")
@@ -237,7 +237,7 @@ def measure_study(sites: int, rounds: int, faults: int, seed: int, keep: Path | 
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
             "coordinator_starts": study.hub.starts,
-            "further_approvals_needed": sum(line["event"] == "waiting" for line in audit) - sites,
+            "further_approvals_needed": sum(line["event"] == "waiting" and "trial" not in line["problem"] for line in audit) - sites,
             "requests_repeated": sum("repeated" in line for line in audit),
             "stragglers_canceled": sum(log.read_bytes().count(b" superseded ") for log in folder.glob("?/site/*/worker-*.log")),
             "rounds_without_a_site": sum(len(indexes) < sites for indexes in members.values()),

@@ -2,7 +2,7 @@ policy: ""                         # what this site allows: --set-file policy=si
 hub: ""                            # URL of the organizer's hub; empty: all hubs in the policy
 hubKey: ""                         # public key of that hub
 keySecret: fedcore-site            # Secret with the site's key: kubectl create secret generic fedcore-site --from-file hospital-a.key
-ca: ""                             # certificates to trust instead of the system's: --set-file ca=ca.pem
+ca: ""                             # certificates to trust instead of the system's: --set-file ca=FILE, such as the hub-*.pem of `fedcore site join`
 
 # Image with FedCore and the code of the tasks. A digest (sha256:...) takes precedence over a tag; an empty tag means the chart's appVersion.
 image: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}

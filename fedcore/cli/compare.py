@@ -21,7 +21,7 @@ _USAGE = 2
 def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> int:
     """Print the comparison and return the exit code: 0, 1 if the page could not be written, 2 if a run was not found."""
     if html is not None and not can_draw():
-        print(f"error: --html needs matplotlib and jinja2; {INSTALL_HINT}", file=sys.stderr)
+        print(f"error: --html needs matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return 1
     from fedcore.reporting.compare import as_json, compare_tables, read_runs
 

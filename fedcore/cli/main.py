@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import typer
 
 from fedcore.cli.hints import ARGUMENTS, HintingCommand, HintingGroup
+from fedcore.cli.hub import app as hub_app
+from fedcore.cli.hub import reporting_errors, submit
 from fedcore.cli.init import DEFAULT, templates
 from fedcore.cli.repeated_options import parse_assignments, parse_each
 from fedcore.cli.site import app as site_app
@@ -42,7 +44,7 @@ class _FedcoreGroup(HintingGroup):
     sections: ClassVar = {
         "Train": ("init", "validate", "run", "sweep", "stop"),
         "Inspect": ("list", "watch", "why", "logs", "report", "compare"),
-        "Several organizations": ("site", "stats", "privacy"),
+        "Several organizations": ("hub", "submit", "site", "stats", "privacy"),
         "Advanced": ("coordinator", "worker", "relay", "token", "crd"),
     }
 
@@ -59,8 +61,10 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     rich_markup_mode="rich",
 )
+app.add_typer(hub_app, name="hub")
 app.add_typer(site_app, name="site")
 _command = partial(app.command, cls=HintingCommand)
+_command(epilog="Example: [bold]fedcore submit my-project --validation-sites hospital-d[/bold]")(submit)
 
 
 def main() -> None:
@@ -273,8 +277,8 @@ def sweep(
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
 
 
-_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory. Default: the newest one in runs/.")]
-_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory or s3:// location. Default: the newest directory in runs/.")]
+_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or a job of your hub. Default: the newest.")]
+_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, s3:// location, or a job of your hub. Default: the newest.")]
 
 
 @contextmanager
@@ -283,7 +287,8 @@ def _finding_run() -> Iterator[None]:
     from fedcore.reporting.write_report import NoRunError
 
     try:
-        yield
+        with reporting_errors():
+            yield
     except NoRunError as problem:
         print(f"error: {problem}", file=sys.stderr)
         raise typer.Exit(_USAGE) from None
@@ -292,11 +297,14 @@ def _finding_run() -> Iterator[None]:
 
 
 @_command("list", epilog="Example: [bold]fedcore list[/bold]")
-def list_(folder: Annotated[Path, typer.Argument(help="Folder that contains the run directories.")] = Path("runs")) -> None:
-    """List the runs on this computer."""
+def list_(
+    folder: Annotated[Path | None, typer.Argument(help="Folder with run directories, or of a hub. Default: runs/ and hub/.")] = None,
+) -> None:
+    """List the runs and hub jobs on this computer."""
     from fedcore.cli.runs import list_runs
 
-    raise typer.Exit(list_runs(folder))
+    with _finding_run():
+        raise typer.Exit(list_runs(folder))
 
 
 @_command(epilog="Example: [bold]fedcore watch[/bold]")
@@ -349,11 +357,11 @@ def logs(
 
 @_command(epilog="Example: [bold]fedcore stop[/bold]")
 def stop(run: _Latest = "latest") -> None:
-    """Stop a run on this computer.
+    """Stop a run or a hub's job on this computer.
 
-    This is the same as Ctrl-C in its terminal. To resume the run, pass its directory to fedcore run --run-dir.
+    To continue it later, pass its directory to fedcore run --run-dir, or to fedcore hub resume.
     """
-    from fedcore.local.runs import stop as stop_now
+    from fedcore.cli.runs import stop as stop_now
 
     with _finding_run():
         raise typer.Exit(stop_now(run))
@@ -365,7 +373,7 @@ def report(run: _Stored = "latest") -> None:
 
     For a run in progress, only report.html and the plots are written.
 
-    Exit codes: 0 written, 1 written without plots and report.html (matplotlib or jinja2 is missing), 2 no run found.
+    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no run found.
     """
     from fedcore.cli.report import report as report_now
 

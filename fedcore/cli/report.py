@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from fedcore.cli.hub_jobs import as_hub_job
 from fedcore.local.runs import current_summary, find_run
 from fedcore.reporting.run_directory import RunDirectoryLockedError, find_process
 from fedcore.reporting.views.final_message import closing
@@ -12,6 +13,7 @@ from fedcore.reporting.write_report import (
     NoRunError,
     can_draw,
     locked,
+    read_summary,
     rebuild,
     write_report,
 )
@@ -26,7 +28,13 @@ def report(run: str) -> int:
     """
     try:
         run_dir = find_run(run, download=True)
-        if find_process(run_dir) is None:
+        if (job := as_hub_job(run_dir)) is not None:  # the hub writes all other files
+            summary = read_summary(run_dir) if job.read_status().has_ended else current_summary(run_dir)
+            if not summary["run_id"]:
+                print(f"error: {job.id} has not started; `fedcore why {run}` says why", file=sys.stderr)
+                return _USAGE
+            page = write_report(run_dir, summary) if can_draw() else None
+        elif find_process(run_dir) is None:
             with locked(run_dir):
                 summary = rebuild(run_dir)
                 page = write_report(run_dir, summary) if can_draw() else None
@@ -41,6 +49,6 @@ def report(run: str) -> int:
         return _USAGE
     print("\n".join(closing(summary, [], page)))
     if page is None:
-        print(f"note: plots and report.html need matplotlib and jinja2; {INSTALL_HINT}", file=sys.stderr)
+        print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return 1
     return 0

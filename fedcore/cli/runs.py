@@ -11,9 +11,12 @@ from typing import TYPE_CHECKING, Literal
 from urllib.request import ProxyHandler, build_opener
 
 from fedcore._util.text import first_names
+from fedcore.cli import hub_jobs
+from fedcore.hub.directory import HubDirectory
 from fedcore.local.download import S3, download
 from fedcore.local.resume import resume_command
-from fedcore.local.runs import find_run, follow, job_size, while_running
+from fedcore.local.runs import find_hub, find_run, follow, job_size, while_running
+from fedcore.local.runs import stop as stop_run
 from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
@@ -24,7 +27,7 @@ from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentenc
 from fedcore.reporting.views.final_message import closing, describe_best, describe_metrics, explain_end, short
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.terminal import align, wrapped
-from fedcore.reporting.write_report import read_summary
+from fedcore.reporting.write_report import newest_run, read_summary
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
@@ -36,8 +39,15 @@ _ANSWER_SECONDS = 10.0
 _FAILED = 1
 
 
-def list_runs(folder: Path) -> int:
-    """Print a line for each run in a folder, the newest last."""
+def list_runs(folder: Path | None) -> int:
+    """Print a line for each run in a folder or job of a hub, the newest last. By default, list both ./runs and the hub."""
+    hubs = map(HubDirectory, [find_hub()] if folder is None else [folder, folder.parent])
+    if hub := next((hub for hub in hubs if hub.record.exists()), None):
+        print(hub_jobs.format_jobs(hub))
+        if folder is not None or newest_run(Path("runs")) is None:
+            return 0
+        print()
+    folder = folder or Path("runs")
     rows = [("RUN", "STATE", "ROUNDS", "METRIC", "BEST", "TIME")]
     for run in sorted((file.parent for file in folder.glob("*/" + EVENTS)), key=lambda run: (run / EVENTS).stat().st_mtime):
         summary = read_summary(run)
@@ -54,9 +64,17 @@ def list_runs(folder: Path) -> int:
 
 def watch(run: str, *, log_format: Literal["text", "json"]) -> int:
     """Show a run until it ends, and return its exit code."""
-    summary = follow(find_run(run), log_format=log_format)
+    if job := hub_jobs.as_hub_job(run_dir := find_run(run)):
+        return hub_jobs.watch(job, log_format)
+    summary = follow(run_dir, log_format=log_format)
     print("\n".join(closing(summary, [])))
     return int(summary["exit_code"])
+
+
+def stop(run: str) -> int:
+    """Stop a run or a hub's job, and return an exit code."""
+    job = hub_jobs.as_hub_job(find_run(run))
+    return stop_run(run) if job is None else hub_jobs.stop(job)
 
 
 def why(run: str) -> int:
@@ -65,7 +83,10 @@ def why(run: str) -> int:
         return _why_in_bucket(run.rstrip("/"))
     run_dir = find_run(run)
     name = short(run_dir)
-    running = find_process(run_dir) is not None
+    hub_job = hub_jobs.as_hub_job(run_dir)
+    overview = None if hub_job is None else hub_jobs.describe(hub_job)
+    running = find_process(run_dir) is not None and (overview is None or overview.status.phase == "Running")
+    queued = overview is not None and not overview.status.has_ended and not running
     summary, now = read_summary(run_dir), datetime.now(UTC)
     done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
     text = Sentences()
@@ -73,16 +94,20 @@ def why(run: str) -> int:
         text.add(f"{name} is running, and has completed {done}")
         job = load_job(run_dir / JOB)
         for sentence in _problems(run_dir, job, now):
-            text.add(sentence, ASK_SITES if job.spec.workers.sites and not (run_dir / LOGS).is_dir() else WORKER_LOGS)
+            text.add(sentence, ASK_SITES if job.spec.workers.sites else WORKER_LOGS)
+    elif queued:
+        text.add(f"{name} is queued" + (f", and has completed {done}" if summary["rounds_completed"] else ""))
     elif summary["phase"] == Phase.INTERRUPTED:
         text.add(f"{name} was interrupted after {done}", "continue it with `{resume}`")
     else:
         text = explain_end(name, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
-    for sentence in [] if running else describe_caveats(summary):
-        text.add(sentence, WORKER_LOGS)
-    resume = resume_command(run_dir)
+    for sentence in [] if running or queued else describe_caveats(summary):
+        text.add(sentence, WORKER_LOGS if hub_job is None else "")
+    resume = resume_command(run_dir) if hub_job is None else hub_jobs.resume_command(hub_job)
     commands = {"logs": f"fedcore logs {name}", "again": f"continue it with `{resume}`", "resume": resume}
     print(wrapped(text.paragraphs(job=summary["job"], n="", **commands)))
+    if overview is not None:
+        print("", *overview.lines, sep="\n")
     return 0
 
 

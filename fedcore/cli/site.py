@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
+import getpass
 import os
 import sys
-import threading
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
@@ -17,30 +16,32 @@ from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
+    from fedcore.sites.records import JobRecord
     from fedcore.sites.runner import SiteSettings
+    from fedcore.sites.steward import Steward
     from fedcore.spec import Site, Spec
 
 _USAGE = 2
-_ASK_SECONDS = 0.5
+_LOOK_SECONDS = 0.25
 
 
 class _SiteGroup(CliGroup):
     sections: ClassVar = {
-        "Organize a job": ("invite", "admit", "serve"),
-        "Take part in a job": ("join", "check", "run", "jobs", "approve", "release", "report"),
-        "Advanced": ("init", "coordinator", "unit"),
+        "Set up a site": ("join", "add-dataset", "allow-code", "run"),
+        "Decide without the console": ("jobs", "try", "review", "approve", "decline", "tell", "release", "receipt", "report"),
+        "Advanced": ("check", "init", "coordinator", "unit"),
     }
 
 
 app = typer.Typer(
     cls=_SiteGroup,
     no_args_is_help=True,
-    help="Organize a job with other organizations, or take part in one.\n\n"
+    help="Take part in a federation with other organizations.\n\n"
     "A site is an organization that keeps its data on its own machines. Sites connect to the organizer's hub, which offers them jobs. "
     "Each site has its own key, and a policy file that says what it allows.",
-    epilog="Organizer: [bold]invite[/bold], then [bold]serve[/bold]  ·  Site: [bold]join[/bold], then [bold]run --ask[/bold]",
+    epilog="Start with [bold]join[/bold], [bold]add-dataset[/bold] and [bold]run[/bold]",
 )
 
 
@@ -52,133 +53,6 @@ def _reporting() -> Iterator[None]:
     except ValueError as error:
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(_USAGE) from None
-
-
-_HubDir = Annotated[Path, typer.Option("--hub-dir", help="Directory with the hub's keys and its job.")]
-_Replace = Annotated[bool, typer.Option("--replace", help="Accept a new key for a site that has one already.")]
-_HUB = Path("hub")
-
-
-@app.command(
-    cls=HintingCommand, epilog="Example: [bold]fedcore site invite study --address https://fl.example.org:8470 --sites a,b,c[/bold]"
-)
-def invite(
-    *,
-    job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="Job file, or the folder of a project.")],
-    address: Annotated[str, typer.Option(metavar="URL", help="Where the sites reach the hub, as https://HOST:PORT.")],
-    sites: Annotated[str, typer.Option(metavar="NAME,...", help="Sites, with one worker each. Default: those in the job.")] = "",
-    assignments: Annotated[
-        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
-    ] = None,
-    gateway_key: Annotated[str, typer.Option(metavar="ed25519:...", help="Public key of a cluster's gateway, if that is the hub.")] = "",
-    ca_file: Annotated[Path | None, typer.Option(help="CA certificates of the gateway, unless the sites' systems trust it.")] = None,
-    hub_dir: _HubDir = _HUB,
-    update: Annotated[bool, typer.Option("--update", help="Replace the hub's job and invitation. All keys are kept.")] = False,
-) -> None:
-    """Create an invitation for all sites of a job.
-
-    Also creates the hub's keys and certificate. The invitation contains no secret.
-    """
-    from fedcore.local.job_files import find_job_file, read_project
-    from fedcore.sites.hub_directory import HubDirectory
-    from fedcore.spec.loading import InvalidJobError
-
-    with _reporting():
-        if wrong := [text for text in assignments or () if "=" not in text]:
-            raise ValueError(f'--set: "{wrong[0]}" is not PATH=VALUE')
-        file, names = find_job_file(job), [name.strip() for name in sites.split(",") if name.strip()]
-        try:
-            draft = read_project(file, [text.partition("=")[::2] for text in assignments or ()])
-            made = HubDirectory(hub_dir).invite(draft, file.parent, address, names, gateway_key=gateway_key, ca_file=ca_file, update=update)
-        except InvalidJobError as error:
-            raise ValueError(str(error)) from None
-    spec = made.parsed_job.spec
-    if not spec.workers.code.files and "*" not in spec.workers.code.may_differ:
-        print(f"warning: {spec.task.worker_entrypoint} was not found here, so sites compare their code with each other", file=sys.stderr)
-    print(f"created {made.file_name}; send it to {', '.join(site.name for site in spec.workers.sites)}, along with the task's code")
-    print(f"fingerprint of the invitation: {made.fingerprint}")
-    print(f"next, with their replies: fedcore site {'admit' if gateway_key else 'serve'} *.reply")
-
-
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site join study.invitation hospital-a --data /data/study[/bold]")
-def join(
-    *,
-    invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
-    name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
-    data: Annotated[Path | None, typer.Option(help="File or folder with this site's data for the job.")] = None,
-    person: Annotated[str, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is one person.")] = "",
-    allow: Annotated[str, typer.Option(metavar="LEVEL", help="Highest disclosure level: noisy, aggregate (the default) or detailed.")] = "",
-    reveal: Annotated[str, typer.Option(metavar="METRIC,...", help="Metrics that may leave the site. Default: none.")] = "",
-    update: Annotated[bool, typer.Option("--update", help="Change the policy that is here, and keep a copy of it.")] = False,
-) -> None:
-    """Answer an invitation.
-
-    Creates a key, a policy that allows the job, and a reply for the organizer, all in this folder.
-
-    Nothing is sent, and the job still needs approval. The private key, NAME.key, never leaves the site.
-    """
-    from fedcore._util.text import printable
-    from fedcore.protocol.auth.keys import show_fingerprint
-    from fedcore.sites.invitation import Invitation
-    from fedcore.sites.joining import join_job
-
-    with _reporting():
-        given = Invitation.read(invitation)
-        metrics = [metric.strip() for metric in reveal.split(",") if metric.strip()]
-        rules = {field: value for field, value in {"person": person, "allow": allow}.items() if value}
-        reply, problems = join_job(given, name, _POLICY, data=data, rules=rules, metrics=metrics, update=update)
-    print(printable(f"{_POLICY} allows the job {given.parsed_job.name} at {given.address}; {name}.key is your private key"))
-    print(f"fingerprint of the invitation: {given.fingerprint}\nfingerprint of your key:       {show_fingerprint(reply.public_key)}")
-    for problem in problems:
-        print(printable(f"warning: the site cannot take part yet: {problem}"), file=sys.stderr)
-    print(f"next: send {name}.reply to the organizer, compare the fingerprints by phone, and run fedcore site run --ask")
-
-
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site admit *.reply[/bold]")
-def admit(
-    *,
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY", help="Replies of the sites.")],
-    hub_dir: _HubDir = _HUB,
-    replace: _Replace = False,
-) -> None:
-    """Add the keys from the sites' replies to the job."""
-    from fedcore.protocol.auth.keys import show_fingerprint
-    from fedcore.sites.hub_directory import HubDirectory
-
-    hub = HubDirectory(hub_dir)
-    with _reporting():
-        sites = hub.admit(replies, replace=replace)
-    print(f"fingerprints of the keys in {hub.job}:")
-    for site in sites:
-        print(f"  {site.name:<16} {show_fingerprint(site.public_key) if site.public_key else 'no reply yet'}", flush=True)
-
-
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site serve *.reply[/bold]")
-def serve(
-    *,
-    replies: Annotated[list[Path] | None, typer.Argument(metavar="REPLY", help="Replies that have not been admitted yet.")] = None,
-    hub_dir: _HubDir = _HUB,
-    replace: _Replace = False,
-    run_dir: Annotated[
-        Path | None, typer.Option(help="Output directory; a run in it is resumed. Default: run in the hub's directory.")
-    ] = None,
-    metrics_port: Annotated[int | None, typer.Option(help="Local port for metrics and the live page; 0 picks one. Default: 9464.")] = None,
-) -> None:
-    """Admit the sites' replies, and start the job's coordinator.
-
-    Other options of fedcore coordinator are read from their environment variables, such as FEDCORE_PORT.
-    """
-    from fedcore.cli.process_command import coordinator_app
-    from fedcore.sites.hub_directory import HubDirectory
-
-    if replies:
-        admit(replies=replies, hub_dir=hub_dir, replace=replace)
-    with _reporting():
-        arguments, variables = HubDirectory(hub_dir).coordinator_options()
-    for name, value in variables.items():
-        os.environ.setdefault(name, value)
-    arguments = [*arguments, *([] if metrics_port is None else [f"--metrics-port={metrics_port}"])]
-    coordinator_app()([*arguments, f"--run-dir={run_dir or hub_dir / 'run'}"], prog_name="fedcore site serve")
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site init hospital-a[/bold]")
@@ -242,7 +116,7 @@ _Key = Annotated[
     ),
 ]
 _Policy = Annotated[
-    Path, typer.Option("--policy", envvar="FEDCORE_POLICY", help="Policy file that defines what this site allows (docs/sites.md).")
+    Path, typer.Option("--policy", envvar="FEDCORE_POLICY", help="Policy file that defines what this site allows (docs/site-policy.md).")
 ]
 _StateDir = Annotated[
     Path, typer.Option("--state-dir", envvar="FEDCORE_STATE_DIR", help="Directory for approvals, the audit log, models and reports.")
@@ -260,6 +134,111 @@ _Insecure = Annotated[
 ]
 _Files = Annotated[bool, typer.Option("--files", help="List the files that an approval covers, with their checksums.")]
 _HERE, _POLICY, _STATE = Path(), Path("site.yaml"), Path("site")
+_Job = Annotated[str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")]
+_Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+_By = Annotated[str, typer.Option("--by", metavar="NAME", help="Your name, for the record. Default: that of your account.")]
+_NO_SANDBOX = "There is no sandbox: approved code can do whatever this account can, such as read other datasets and the site's key."
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site join federation.invitation hospital-a[/bold]")
+def join(
+    *,
+    invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
+    name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
+    code_reviewer: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Allow code from the hub if this person approves it. Repeatable.")
+    ] = None,
+    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key, address or certificate for a known hub.")] = False,
+) -> None:
+    """Answer an invitation.
+
+    Creates a key, a policy and a reply for the organizer, all in this folder.
+
+    Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the site.
+    """
+    from fedcore._util.text import printable
+    from fedcore.protocol.auth.keys import show_fingerprint
+    from fedcore.sites.invitation import Invitation
+    from fedcore.sites.joining import join_federation
+
+    with _reporting():
+        given = Invitation.read(invitation)
+        reply = join_federation(given, name, _POLICY, code_reviewer or (), replace=replace)
+    print(printable(f"{_POLICY} names the hub at {given.address}; {name}.key is your private key"))
+    print(f"fingerprint of the invitation: {given.fingerprint}\nfingerprint of your key:       {show_fingerprint(reply.public_key)}")
+    if code_reviewer:
+        print(_NO_SANDBOX)
+    print(f"next: send {name}.reply to the organizer, compare the fingerprints by phone, and run fedcore site add-dataset NAME PATH")
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site add-dataset stays /data/stays.csv --person patient_id[/bold]")
+def add_dataset(
+    *,
+    name: Annotated[str, typer.Argument(help="Name by which jobs ask for the dataset.")],
+    path: Annotated[Path | None, typer.Argument(help="File or folder with the data. Optional if the dataset exists.")] = None,
+    person: Annotated[str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is one.")] = None,
+    columns: Annotated[str | None, typer.Option(metavar="COLUMN,...", help="Columns that jobs may use. Default: all others.")] = None,
+    allow: Annotated[
+        str | None, typer.Option(metavar="LEVEL", help="Highest disclosure level: noisy, aggregate (default) or detailed.")
+    ] = None,
+    min_count: Annotated[int | None, typer.Option(help="Fewest people behind a statistic. Default: 10.")] = None,
+    min_category_count: Annotated[int | None, typer.Option(help="Fewest people in a category of a regression. Default: 3.")] = None,
+    epsilon: Annotated[float | None, typer.Option(help="Allow only jobs with differential privacy, with this budget for all.")] = None,
+    table_format: Annotated[
+        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="How the table is written (docs/tables.md). Repeatable.")
+    ] = None,
+    policy: _Policy = _POLICY,
+) -> None:
+    """Make data available to jobs, or change its rules.
+
+    Rules that you leave out stay as they are. A running site applies the change at once.
+    """
+    from fedcore._util.text import printable
+    from fedcore.sites import joining
+
+    given = {"person": person, "allow": allow, "minCount": min_count, "minCategoryCount": min_category_count}
+    rules: dict[str, Any] = {key: None if value == "" else value for key, value in given.items() if value is not None}
+    rules |= {} if columns is None else {"columns": [column.strip() for column in columns.split(",") if column.strip()] or None}
+    rules |= {} if epsilon is None else {"privacy": {"epsilon": epsilon}}
+    with _reporting():
+        described = joining.add_dataset(policy, name, path, rules, dict(map(_parse_format, table_format or ())))
+    print(printable(f"dataset {name}: {described}"))
+
+
+def _parse_format(assignment: str) -> tuple[str, Any]:
+    """Return a setting of a table's format. Lists and mappings are YAML, and all other values stay text, such as ``,`` or ``?``."""
+    import yaml
+    from pydantic.alias_generators import to_snake
+
+    key, equals, value = assignment.partition("=")
+    if not equals or key == "path":
+        raise ValueError(f'--format: "{assignment}" is not KEY=VALUE with a setting from docs/tables.md')
+    try:
+        return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(("[", "{")) else value  # noqa: S506 - it makes only text
+    except yaml.YAMLError:
+        raise ValueError(f"--format: the value of {key} is not valid YAML") from None
+
+
+@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site allow-code "Head of Research IT"[/bold]')
+def allow_code(
+    *,
+    reviewers: Annotated[list[str] | None, typer.Argument(metavar="NAME", help="Everyone who may approve such code.")] = None,
+    off: Annotated[bool, typer.Option("--off", help="Refuse all code from the hub again.")] = False,
+    policy: _Policy = _POLICY,
+) -> None:
+    """Allow code from the hub, after a review.
+
+    The names replace those given before. Without any reviewer, the site runs only built-in analyses and code that its policy names.
+    """
+    from fedcore.sites.joining import set_reviewers
+
+    with _reporting():
+        if bool(reviewers) == off:
+            raise ValueError("pass either the names of the reviewers, or --off")
+        set_reviewers(policy, reviewers or ())
+    print(
+        f"code from the hub needs the approval of {' or '.join(reviewers)}\n{_NO_SANDBOX}" if reviewers else "code from the hub is refused"
+    )
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site run --key hospital-a.key --policy site.yaml[/bold]")
@@ -272,65 +251,46 @@ def run(
     state_dir: _StateDir = _STATE,
     ca_file: _CaFile = None,
     insecure: _Insecure = False,
-    ask: Annotated[bool, typer.Option("--ask", help="Show each job that needs approval, and ask for it in this terminal.")] = False,
+    console_port: Annotated[
+        int | None,
+        typer.Option(envvar="FEDCORE_CONSOLE_PORT", min=0, max=65535, help="Local port of the console. Default: 8471, or else a free one."),
+    ] = None,
 ) -> None:
-    """Connect to the hub, and work on the jobs that the policy allows.
+    """Connect to the hub, serve the console, and run approved jobs.
 
-    Runs until Ctrl-C. It makes only outbound connections, so the site needs no open port.
+    Runs until Ctrl-C. The site needs no open port: it connects to the hub, and only this machine can reach the console.
     """
-    from fedcore.sites.runner import JOBS, SiteRunner
+    from fedcore.console.receipt import write_receipt
+    from fedcore.console.server import start_console
+    from fedcore.sites.runner import SiteRunner
 
     with _reporting():
-        runner = SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure))
-        if ask:
-            (state_dir / JOBS).unlink(missing_ok=True)  # its offers are from the last start
-            threading.Thread(target=_ask_for_approvals, args=(state_dir,), name="approvals", daemon=True).start()
-        runner.run()
+        runner = SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure), write_receipt)
+        with closing(start_console(state_dir, policy, console_port)) as console:
+            print(f"console: {console.url}", flush=True)
+            runner.run()
 
 
-def _ask_for_approvals(state_dir: Path) -> None:
-    """Ask once about each job that waits, and again if its terms change. Return at the end of the input."""
-    asked: dict[str, object] = {}
-    while True:
-        time.sleep(_ASK_SECONDS)
-        try:
-            waiting = [job for job in _read_jobs(state_dir)["jobs"] if job["state"] == "waiting"]
-        except (OSError, ValueError):
-            continue
-        before, asked = asked, {job["id"]: (job["offer"]["specSha256"], job["codeSha256"], job["why"]) for job in waiting}
-        for job in (job for job in waiting if before.get(job["id"]) != asked[job["id"]]):
-            answer = _read_answer(f"{_terms(job, 'waiting', job['why'])}\nTake part? [y/N]: ")
-            if answer is None or answer.lower() not in {"y", "yes"}:
-                print(f"not approved; to approve it later, run fedcore site approve {job['id']}", flush=True)
-                if answer is None:
-                    return
-                continue
-            try:
-                _record_approval(state_dir, job)
-                print("approved", flush=True)
-            except OSError as error:
-                print(f"error: cannot record the approval in {state_dir}: {error.strerror}", file=sys.stderr)
+@app.command(hidden=True)
+def trial(
+    folder: Annotated[Path, typer.Argument(help="Folder with the offer and its policy.")],
+    site_dir: Annotated[Path, typer.Option(envvar="FEDCORE_SITE_DIR", help="State directory of the site.")],
+    job_dir: Annotated[Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder with the job's code.")] = None,
+    data: Annotated[Path | None, typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path.")] = None,
+) -> None:
+    """Carry out a trial for fedcore site run."""
+    from fedcore.worker.site_trial import try_offer
+
+    try_offer(folder, site_dir, job_dir, data)
+    os._exit(0)  # the task may have left threads behind
 
 
-def _read_answer(question: str) -> str | None:
-    """Return a line of input, or None at its end. It bypasses `sys.stdin`, whose lock would keep the interpreter from exiting."""
-    import termios
+@app.command(hidden=True)
+def tether(command: Annotated[list[str], typer.Argument(help="Any program and its arguments.")]) -> None:
+    """Run a command that must not outlive fedcore site run."""
+    from fedcore.supervision.tether import run_tethered
 
-    if os.isatty(0):
-        termios.tcflush(0, termios.TCIFLUSH)  # what was typed earlier is no answer to this question
-    print(question, end="", flush=True)
-    line = b""
-    while (byte := os.read(0, 1)) not in {b"", b"\n"}:
-        line += byte
-    return line.decode(errors="replace").strip() if line or byte else None
-
-
-def _record_approval(state_dir: Path, job: Mapping[str, Any]) -> None:
-    from fedcore.reporting.run_directory import write_json
-    from fedcore.sites.runner import APPROVALS, Approval, read_approvals
-
-    approval = Approval(job["offer"]["specSha256"], job["codeSha256"], time.time(), job.get("files"), job["offer"])
-    write_json(state_dir / APPROVALS, {**read_approvals(state_dir), job["id"]: approval})
+    raise typer.Exit(run_tethered(command))
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site unit --key hospital-a.key > fedcore-site.service[/bold]")
@@ -416,52 +376,169 @@ def _settings(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site jobs[/bold]")
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
-    from fedcore.sites.runner import find_write_problem
-    from fedcore.tables.statistics.releases import ReleaseLog
+    from fedcore._util.text import printable
+    from fedcore.sites.releases import pending_releases
+
+    with _steward(state_dir) as steward:
+        site, problem = steward.site(), steward.store.find_write_problem()
+        for url, error in site.hubs.items():
+            if error:
+                print(printable(f"{url}: {error}"), file=sys.stderr)
+        if problem:
+            print(f"{problem}, so this list may be out of date", file=sys.stderr)
+        if not site.jobs:
+            print("no jobs are offered")
+        for job in site.jobs:
+            if problem and job.state in {"approved", "paused"}:
+                job.state, job.why = "paused", problem
+            print(_describe(job, files=files))
+        if pending_releases(state_dir):
+            print("a release is waiting for approval; see fedcore site release")
+
+
+@contextmanager
+def _steward(state_dir: Path) -> Iterator[Steward]:
+    from fedcore.sites.steward import Steward
 
     with _reporting():
-        known = _read_jobs(state_dir)
-    for hub in known["hubs"]:
-        if hub["problem"]:
-            print(f"{hub['url']}: {hub['problem']}", file=sys.stderr)
-    problem = find_write_problem(state_dir)
-    if problem:
-        print(f"{problem}, so this list may be out of date", file=sys.stderr)
-    if not known["jobs"]:
-        print("no jobs are offered")
-    for job in known["jobs"]:
-        state, why = ("paused", problem) if problem and job["state"] in {"approved", "paused"} else (job["state"], job["why"])
-        print(_terms(job, state, why, files=files))
-    with _reporting():
-        if any(log.pending() for log in ReleaseLog.of_site(state_dir)):
-            print("a release is waiting for approval; see fedcore site release")
+        yield Steward(state_dir)
+
+
+def _name(given: str) -> str:
+    try:
+        return given or getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return f"user {os.getuid()}"
+
+
+@app.command("try", cls=HintingCommand, epilog="Example: [bold]fedcore site try study[/bold]")
+def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
+    """Try a job on this site's data.
+
+    Nothing is sent. Code that is not built in has to be approved first.
+
+    Exit codes: 0 passed, 1 failed, 2 it cannot be tried.
+    """
+    from fedcore._util.files.lock import lock_file
+
+    with _steward(state_dir) as steward:
+        chosen, began = steward.job(job), time.time()
+        steward.request_trial(chosen.id)
+        while (chosen := steward.job(chosen.id)).trial is None or chosen.trial.at < began or chosen.trial.state == "running":
+            if chosen.state == "ended" or chosen.trial_refused_at >= began:
+                raise ValueError(f"{job} cannot be tried: it is {chosen.state} ({chosen.why or 'its data is on devices'})")
+            if (unused := lock_file(state_dir / ".lock")) is not None:
+                os.close(unused)
+                raise ValueError("the trial will run when you start fedcore site run")
+            time.sleep(_LOOK_SECONDS)
+    print(_format(f"{chosen.qualified_name}:", _list_findings(chosen)))
+    raise typer.Exit(int(chosen.trial.state == "failed"))
+
+
+@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site review study --by "Head of Research IT"[/bold]')
+def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
+    """Read and approve the code that the hub has sent.
+
+    It runs only if the job is approved too. You must be one of the reviewers named with fedcore site allow-code.
+    """
+    with _steward(state_dir) as steward:
+        chosen = steward.job(job)
+        for file in (files := steward.code(chosen.id)):
+            print(f"==> {file.name} ({file.change})")
+            if file.content is not None:
+                lines = ["(not text, so it cannot be shown)"] if file.lines is None else [f"  | {line}" for line in file.lines]
+                print(*lines, *(["difference from the last approved version:", *file.diff] if file.diff else []), sep="\n")
+        if files:
+            print(_describe(chosen), _NO_SANDBOX, sep="\n")
+            if not yes:
+                typer.confirm("Approve this code?", abort=True)
+        steward.review(chosen.id, chosen.version, _name(by))
+    print("code approved")
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site approve study[/bold]")
 def approve(
     *,
-    job: Annotated[str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")],
+    job: _Job,
+    by: _By = "",
+    no_metrics: Annotated[bool, typer.Option("--no-metrics", help="Withhold the metrics that the organizer asks for.")] = False,
+    share_comparison: Annotated[
+        bool, typer.Option("--share-comparison", help="Show the organizer how the global model compares with this site's own.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Accept that it differs from an earlier release by only a few people.")] = False,
     state_dir: _StateDir = _STATE,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: _Yes = False,
 ) -> None:
     """Approve a job that is waiting.
 
     The approval covers the job's terms, its code and the keys of its partners. If any of them changes, it needs approval again.
     """
-    from fedcore.sites.runner import read_approvals
+    with _steward(state_dir) as steward:
+        chosen = steward.job(job)
+        if (no_metrics and chosen.sharing.metrics) or (share_comparison and chosen.sharing.comparison is False):
+            raise ValueError("that is not a choice for this job: reveal in the policy has settled it, or the job has no metrics")
+        if chosen.state in {"waiting", "declined"}:
+            print(_describe(chosen))
+            if chosen.risks and not force:
+                raise ValueError("read the warning above, and pass --force if you accept that risk")
+            if not yes:
+                typer.confirm("Take part?", abort=True)
+        steward.approve(chosen.id, chosen.version, _name(by), metrics=not no_metrics, comparison=share_comparison, force=force)
+        review = steward.decisions(chosen.id).review
+    needs_review = chosen.source == "hub" and (review is None or review.code_sha256 != chosen.code_sha256)
+    print(f"approved; its code still needs fedcore site review {chosen.id}" if needs_review else "approved")
 
-    with _reporting():
-        found = [one for one in _read_jobs(state_dir)["jobs"] if job in {one["id"], one["offer"]["name"], _title(one)}]
-        if len(found) != 1:
-            raise ValueError(f"{len(found) or 'no'} jobs are named {job}; fedcore site jobs lists all jobs with their IDs")
-        (chosen,) = found
-        if chosen["state"] != "waiting":
-            raise ValueError(f"{job} is not waiting for approval: it is {chosen['state']}; see fedcore site jobs")
-        print(_terms(chosen, "waiting", chosen["why"] if chosen["id"] in read_approvals(state_dir) else ""))
-        if not yes:
-            typer.confirm("Take part?", abort=True)
-        _record_approval(state_dir, chosen)
-    print("approved")
+
+@app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site decline study --note "Not covered by our ethics approval."[/bold]')
+def decline(
+    *,
+    job: _Job,
+    note: Annotated[str, typer.Option(metavar="TEXT", help="Explanation for the organizer.")] = "",
+    by: _By = "",
+    state_dir: _StateDir = _STATE,
+) -> None:
+    """Decline a job, or withdraw from it.
+
+    Its workers stop. What has already left the site cannot be recalled.
+    """
+    with _steward(state_dir) as steward:
+        steward.decline(job, _name(by), note)
+    print("declined")
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site tell study[/bold]")
+def tell(
+    *,
+    job: _Job,
+    text: Annotated[str, typer.Argument(help="What to send. Default: the job's latest error.")] = "",
+    by: _By = "",
+    state_dir: _StateDir = _STATE,
+    yes: _Yes = False,
+) -> None:
+    """Send the organizer an error or a message.
+
+    An error may quote the data, so it leaves the site only in this way.
+    """
+    from fedcore._util.text import printable
+
+    with _steward(state_dir) as steward:
+        chosen = steward.job(job)
+        if not (message := text or chosen.error):
+            raise ValueError(f"{job} has no error; pass the text to send")
+        print(printable(message))
+        if not (text or yes):
+            typer.confirm("This may quote the data. Send it to the organizer?", abort=True)
+        steward.tell(chosen.id, _name(by), message)
+    print("it will be sent with the site's next report")
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site receipt study[/bold]")
+def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
+    """Show who approved a job, and what has left the site."""
+    from fedcore.console.receipt import receipt_text
+
+    with _steward(state_dir) as steward:
+        print(receipt_text(state_dir, steward.job(job).id))
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site report[/bold]")
@@ -495,7 +572,8 @@ def release(
     *,
     prefix: Annotated[str, typer.Argument(metavar="ID", help="ID of the release, or its start. Needed if several are waiting.")] = "",
     state_dir: _StateDir = _STATE,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    by: _By = "",
+    yes: _Yes = False,
     force: Annotated[bool, typer.Option("--force", help="Approve it even if it differs from an earlier one by only a few people.")] = False,
 ) -> None:
     """Review and approve new statistics or a regression.
@@ -506,22 +584,20 @@ def release(
     """
     from fedcore._util.text import count, printable
     from fedcore.cli.stats import describe
-    from fedcore.tables.statistics.releases import ReleaseLog
+    from fedcore.sites.releases import pending_releases
 
     with _reporting():
-        logs = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
-        found = [(log, one) for log in logs for one in log.pending() if one.id.startswith(prefix)]
+        found = [(one, one.release) for one in pending_releases(state_dir) if one.release.id.startswith(prefix)]
         if not found:
             raise ValueError(f"no {'such ' if prefix else ''}release is waiting in {state_dir}; pass the site's directory as --state-dir")
         if len({one.id for _, one in found}) > 1:
             raise ValueError("several releases are waiting; choose one of " + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found))
-    log, chosen = found[0]
-    earlier = logs[log]
+    pending, chosen = found[0]
+    log, earlier, risks = pending.log, pending.earlier, pending.risks
     content = f"{chosen.people} people: {printable(chosen.title)}" if chosen.summary is None else describe([chosen.summary])
     print(f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n{count(len(earlier), 'earlier release')}:")
     for one in earlier:
         print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {one.people} people: {printable(one.title)}")
-    risks = chosen.risks(earlier)
     for risk in risks:
         print(f"warning: {printable(risk)}")
     if risks and not force:
@@ -529,7 +605,8 @@ def release(
         raise typer.Exit(1)
     if not yes:
         typer.confirm("Release this?", abort=True)
-    log.approve(chosen)
+    with _reporting():
+        pending.approve(_name(by), force=force)
     print("approved")
 
 
@@ -545,14 +622,15 @@ def check(
 ) -> None:
     """Check whether the site's policy allows a job.
 
-    Nothing is sent.
+    This is for built-in analyses and installed code. Nothing is sent.
 
     Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
     """
-    from fedcore.sites.approved_files import read_approved_files
+    from fedcore.sites.decision import SiteDecision, admit, decide
+    from fedcore.sites.job_code import JobCode
     from fedcore.sites.offers import Offer
     from fedcore.sites.policy import read_policy
-    from fedcore.sites.runner import decide, describe_files
+    from fedcore.sites.records import Decisions, JobRecord, SiteStore
     from fedcore.sites.terms import describe_terms
     from fedcore.spec.loading import InvalidJobError, load_job
 
@@ -564,11 +642,15 @@ def check(
             raise ValueError(str(error)) from None
         own = _find_site(loaded.spec, site)
     offer = Offer.of(loaded.spec, own, uid="0", name=loaded.name, coordinator_key="")
+    record = JobRecord.model_construct(id="", hub=None, offer=offer)  # type: ignore[arg-type]  # no hub has offered it
     with _reporting():
-        project = read_approved_files(offer.entrypoint, None, rules.own_files)
-    decision = decide(rules, offer, project.sha256, None, started=0, deviated=0)
-    terms = {"offer": offer.model_dump(by_alias=True), **describe_files(project), "terms": describe_terms(offer, rules, decision.grant)}
-    print(_terms(terms, decision.state, decision.why, files=files))
+        JobCode(SiteStore(_STATE)).identify(record, rules)
+    try:
+        decision = decide(admit(rules, record), record, Decisions())
+    except ValueError as error:
+        decision = SiteDecision("refused", str(error))
+    record.state, record.why, record.terms = decision.state, decision.why, tuple(describe_terms(offer, rules, decision.grant))
+    print(_describe(record, files=files))
     raise typer.Exit(int(decision.state == "refused"))
 
 
@@ -586,35 +668,37 @@ def _find_site(spec: Spec, name: str | None) -> Site | None:
     return None
 
 
-def _read_jobs(state_dir: Path) -> dict[str, Any]:
-    from fedcore.sites.runner import JOBS
+def _describe(job: JobRecord, *, files: bool = False) -> str:
+    """Return lines that describe a job's state and, until it has ended, the terms that the site would agree to."""
+    offer = job.offer
+    lines = [("id", job.id), ("title", offer.title)]
+    if job.state != "ended":
+        lines += [
+            ("purpose", offer.purpose),
+            ("contact", offer.contact),
+            ("ethics", offer.ethics_reference),
+            ("entrypoint", offer.entrypoint),
+        ]
+        lines += [("codeSha256", job.code_sha256 or "not installed")]
+        lines += [("files", f"{len(job.files)} {f'in {job.folder}' if job.folder else 'from the hub'}")] if job.files else []
+        lines += [("packages", ", ".join(offer.project.requirements))] if job.source == "hub" and offer.project else []
+        lines += [*job.terms, *_list_findings(job)]
+    if job.state != "waiting":
+        lines += [("last error", job.error)]
+    if files:
+        lines += [(digest[:12], name) for name, digest in job.files.items()]
+        lines += [("not covered", f"{name} ({reason})") for name, reason in sorted(job.left_out.items())]
+    return _format(f"{job.qualified_name}: {job.state}{f' ({job.why})' if job.why else ''}", lines)
 
-    try:
-        known: dict[str, Any] = json.loads((state_dir / JOBS).read_text("utf-8"))
-    except FileNotFoundError:
-        raise ValueError(f"{state_dir / JOBS} does not exist; start fedcore site run, or pass its --state-dir") from None
-    return known
+
+def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
+    trial, findings = job.trial, [("warning", one) for one in job.warnings]
+    findings += [*(("error", one) for one in trial.errors), *(("warning", one) for one in trial.warnings)] if trial else []
+    outcome = "" if trial is None else trial.state + (f", with {trial.samples} records" if trial.samples else "")
+    return [("trial", outcome), *(line for label, one in findings for line in ((label, one.problem), ("", one.remedy)))]
 
 
-def _title(job: Mapping[str, Any]) -> str:
-    offer = job["offer"]
-    return f"{offer['namespace']}/{offer['name']}" if offer["namespace"] else str(offer["name"])
-
-
-def _terms(job: Mapping[str, Any], state: str, why: str = "", *, files: bool = False) -> str:
-    """Return lines that describe a job's state and the terms that the site would agree to."""
+def _format(title: str, lines: list[tuple[str, str]]) -> str:
     from fedcore._util.text import printable
 
-    offer = job["offer"]
-    lines = {
-        "id": job.get("id"),
-        "entrypoint": offer["entrypoint"],
-        "codeSha256": job["codeSha256"] or "not installed",
-        "files": f"{len(job['files'])} in {job['folder']}" if job.get("files") else None,
-    }
-    title = f"{_title(job)}: {state}{f' ({why})' if why else ''}"
-    shown = [(name, value) for name, value in (*lines.items(), *job["terms"]) if value is not None]
-    if files:
-        shown += [(digest[:12], name) for name, digest in job.get("files", {}).items()]
-        shown += [("not covered", f"{name} ({reason})") for name, reason in sorted(job.get("leftOut", {}).items())]
-    return "\n".join([printable(title), *(printable(f"  {name:<12} {value}") for name, value in shown)])
+    return "\n".join([printable(title), *(printable(f"  {label:<12} {' '.join(text.splitlines())}") for label, text in lines if text)])

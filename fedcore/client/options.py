@@ -78,7 +78,7 @@ class WorkerOptions(ProcessOptions):
     coordinator_key: Annotated[str, AfterValidator(check_public)] = ""
     """Public key of the coordinator, as printed by fedcore site coordinator. Required with --site."""
     policy: Path | None = None
-    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/sites.md). Requires --job and
+    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/site-policy.md). Requires --job and
     --state-dir."""
     secure_aggregation: bool = False
     """Require secure aggregation for every update, regardless of the coordinator (docs/privacy.md)."""

@@ -7,7 +7,6 @@ import base64
 import contextlib
 import re
 import secrets
-from collections import Counter
 from contextlib import nullcontext
 from dataclasses import asdict
 from functools import cached_property
@@ -15,8 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from fedcore._util.process.log import log_event, log_repeated
-from fedcore._util.text import one_line
+from fedcore._util.process.log import log_repeated
 from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.attachments import Attachments
@@ -48,8 +46,7 @@ from fedcore.protocol.messages import (
     UploadReply,
 )
 from fedcore.protocol.reasons import Rejection, Result
-from fedcore.sites.code_reports import CodeReports
-from fedcore.sites.offers import Offer, SiteReport, sign_offers
+from fedcore.sites.offers import SiteReport
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -57,6 +54,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
+    from fedcore.coordinator.site_api import SiteApi
     from fedcore.protocol.auth.tokens import Identity
 
 
@@ -81,22 +79,15 @@ class Api:
         Runs the engine.
     token_key : str
         The key with which the workers' tokens were created (`fedcore.protocol.auth.tokens`); if it is empty, any worker may join.
-    job : str
-        Name of the job, for sites.
+    sites : SiteApi, optional
+        Answers the calls of ``fedcore site run``. A relay has none.
     """
 
-    def __init__(self, runtime: Runtime, token_key: str, job: str = "") -> None:
+    def __init__(self, runtime: Runtime, token_key: str, sites: SiteApi | None = None) -> None:
         self._runtime = runtime
-        self._job = job
-        self._site_reports: dict[str, SiteReport] = {}
-        self._contested: Counter[str] = Counter()
-        """For each site, the number of registrations with its key that were refused because another process holds the slot."""
+        self._sites = sites
         self._token_key = token_key
         self._challenger = Challenger(token_key) if token_key else None
-
-    @cached_property
-    def _code(self) -> CodeReports:
-        return CodeReports(resumed=self._runtime.event_log.resume > 0)
 
     @cached_property
     def _attachments(self) -> Attachments:
@@ -148,8 +139,8 @@ class Api:
                 return await self._register(_parse(Hello.model_validate, hello), waiting)
             case "fedcore.challenge", [str(question)]:
                 return self._challenge(question)
-            case "fedcore.jobs", [str(token), dict(report)]:
-                return self._offer(token, _parse(SiteReport.model_validate, report))
+            case "fedcore.jobs" | "fedcore.project" | "fedcore.results", [str(token), *others]:
+                return await self._answer_site(method, token, *others)
             case "fedcore.next_task", [str(session), int() | float() as wait]:
                 return await self._ask(lambda ticket: msg.RequestTask(session, ticket, float(wait)), waiting)
             case "fedcore.heartbeat", [str(session), int(number), int() | float() as done, int() | float() as wait]:
@@ -176,32 +167,14 @@ class Api:
             raise RpcFaultError(FaultCode.BAD_REQUEST, "this coordinator was started without --token-key, so it cannot prove who it is")
         return asdict(self._challenger.challenge(question))
 
-    def _offer(self, token: str, report: SiteReport) -> dict[str, Any]:
-        """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
-        engine, hub = self._runtime.engine, self._challenger
-        welcome = (one for one in engine.spec.workers.sites if not one.suspended)
-        site = None if hub is None else next((one for one in welcome if one.public_key and hub.asks(token, one.name, one.public_key)), None)
-        if hub is None or site is None:
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name a site with this key, or the site is suspended")
-        hub.accept(token)
-        if self._site_reports.get(site.name) != report:
-            self._site_reports[site.name] = report
-            # On a cluster, sites know the job by its UID.
-            reason = one_line(report.refused.get(engine.run_id) or report.refused.get(self._runtime.uid, ""))
-            log_event("site", name=site.name, version=report.version, refuses=reason or None)
-            self._runtime.handle(msg.ReportSite(site.name, reason))
-        offer = Offer.of(
-            engine.spec,
-            site,
-            uid=engine.run_id,
-            name=self._job,
-            coordinator_key=hub.public,
-            code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
-            phase=str(engine.phase_for(site.name)),
-            restarts=self._runtime.event_log.resume,
-            contested=self._contested[site.name],
-        )
-        return sign_offers(hub, token, [offer])
+    async def _answer_site(self, method: str, token: str, report: object = None) -> Any:
+        if self._sites is None or self._challenger is None:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this server offers no jobs to sites")
+        if method == "fedcore.jobs":
+            return self._sites.offer(self._challenger, token, _parse(SiteReport.model_validate, report))
+        if method == "fedcore.project":
+            return self._sites.project(self._challenger, token)
+        return await self._sites.results(self._challenger, token)
 
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:
         identity = self._identify(hello.token) if self._token_key else None
@@ -212,8 +185,8 @@ class Api:
                 self._challenger.accept(hello.token)
             welcome = await self._ask(lambda ticket: msg.RegisterWorker(ticket, hello, secrets.token_urlsafe(24)), waiting)
         except RpcFaultError as fault:
-            if fault.code == FaultCode.NAME_IN_USE and hello.token.startswith(SITE):
-                self._contested[hello.token.split("/")[1]] += 1
+            if fault.code == FaultCode.NAME_IN_USE and hello.token.startswith(SITE) and self._sites is not None:
+                self._sites.contested[hello.token.split("/")[1]] += 1
             log_repeated("registration_refused", "" if identity is None else identity.name, reason=fault.message[:_LOGGED_CHARS])
             if fault.code == FaultCode.BAD_REQUEST and (identity is not None or not self._token_key) and (versions := _versions(hello)):
                 raise RpcFaultError(fault.code, f"{fault.message} ({versions})") from None

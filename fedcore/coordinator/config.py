@@ -70,7 +70,7 @@ class CoordinatorOptions(ServerOptions):
         "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
         "tracker": "FEDCORE_TRACKERS",
     }
-    INTERNAL: ClassVar[frozenset[str]] = frozenset({"attempt", "termination_file", "lifeline_fd", "events_fd"})
+    INTERNAL: ClassVar[frozenset[str]] = frozenset({"attempt", "termination_file", "lifeline_fd", "events_fd", "project_archive"})
 
     job: Path
     """Job file (YAML or JSON). Changes take effect while the job runs."""
@@ -83,7 +83,11 @@ class CoordinatorOptions(ServerOptions):
     tracker: Annotated[tuple[str, ...], BeforeValidator(_split_names)] = ()
     """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate several with commas."""
     delivery_seconds: float | None = Field(None, ge=0)
-    """After success, wait this long for sites that were away, and give them the final model. Default: 30 days, or 0 in a pod."""
+    """After success, wait this long for sites that were away, and give them model and results. Default: 30 days, or 0 in a pod."""
+    results_seconds: float = Field(30, ge=0)
+    """At the end, wait this long for sites to fetch the results. Those that miss them count as away. 0: the sites get them elsewhere."""
+    project_archive: Path | None = None
+    """The archive of spec.project, for the sites."""
     strategy_socket: Path | None = None
     """Socket of a running fedcore strategy. By default, the coordinator starts one, which imports from FEDCORE_JOB_DIR too."""
     bucket_retry_seconds: float = Field(240, ge=0)

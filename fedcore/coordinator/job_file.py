@@ -2,7 +2,7 @@
 
 The file holds either a plain FederatedJob, or a job together with instructions from a supervisor such as the operator: ``{name, namespace,
 uid, generation, spec, gone: "3,5", gone_cause: {reason, message}, end: {reason, message}, exits: [{event: worker_exited, worker, ...}],
-continuations, code}``.
+continuations, code, on_hub}``.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ class JobInput:
     """How many times the supervisor has asked to continue the run after it ended. It is read only at startup."""
     code: str | None = None
     """Identifies the code of the workers and the strategy, if the supervisor knows it. It is read only at startup."""
+    on_hub: bool = False
+    """Whether the supervisor is ``fedcore hub serve``. Any other job with a UID is on a cluster."""
 
 
 class _End(BaseModel):
@@ -59,6 +61,7 @@ class _Instructions(BaseModel):
     exits: tuple[Annotated[WorkerExited | WorkerGaveUp, Field(discriminator="event")], ...] = ()
     continuations: int = 0
     code: str | None = None
+    on_hub: bool = False
 
 
 def read_job_input(path: Path) -> JobInput:
@@ -90,7 +93,7 @@ def read_job_input(path: Path) -> JobInput:
             [Problem(path.name, None, ".".join(str(step) for step in found["loc"]), found["msg"]) for found in error.errors()]
         ) from None
     cause, end = (None if one is None else (one.reason, one.message) for one in (given.gone_cause, given.end))
-    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations, given.code)
+    return JobInput(job, given.uid, given.generation, given.gone, cause, end, given.exits, given.continuations, given.code, given.on_hub)
 
 
 def changes(before: JobInput, after: JobInput) -> list[Input]:

@@ -36,6 +36,7 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import Outcome, Phase, Result
 from fedcore.protocol.run_files import REPORT
 from fedcore.reporting.history import describe_incident
+from fedcore.reporting.site_names import SiteNames
 from fedcore.reporting.sites import comparison_tables, with_global_result
 from fedcore.reporting.summary import metric_source
 from fedcore.reporting.views.explanations import active_limit, span, startup_limit
@@ -80,6 +81,7 @@ class LivePage:
         spec = engine.spec
         self._engine, self._job, self._run_dir, self._namespace = engine, job, run_dir, namespace
         self._state = LiveState.begin(spec.rounds, spec.workers.replicas, spec.quorum, evaluators=spec.workers.evaluators)
+        self._names = SiteNames()
         self._evaluations: dict[int, Mapping[str, float]] = {}
         self._trained: dict[int, Mapping[str, float]] = {}
         self._evaluated: VersionEvaluated | None = None
@@ -108,6 +110,7 @@ class LivePage:
     def event(self, event: Event) -> None:
         """Handle a job event or a notice from the supervisor."""
         self._state.feed(event)
+        event = self._names.apply(event)
         if self._waiting:
             _settle(self._waiting)
         if isinstance(event, TaskSent) or (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED):
@@ -194,7 +197,7 @@ class LivePage:
             if self._finished
             else [text for text in (state.progress(now), *self._limits(clock), state.remaining(now)) if text],
             "end": self._end(),
-            "problems": [] if self._finished else list(state.problems(now))[:_SHOWN_WORKERS],
+            "problems": state.site_notes() if self._finished else list(state.problems(now))[:_SHOWN_WORKERS],
             "metrics": self._metrics,
             "sites": self._comparison(),
             "rounds": [
@@ -283,7 +286,7 @@ def _course(label: str, name: str, by_round: Mapping[int, Mapping[str, float]], 
 def _worker(worker: WorkerStatus, now: datetime, completed: int) -> list[str]:
     recently = worker.late_in is not None and worker.late_in >= completed and worker.state > WorkerState.WAITING
     late = f"late in round {worker.late_in}" if recently else ""
-    return [worker.name, *SIGNS[worker.state], " · ".join(worker.work(now)), ", ".join(text for text in (late, worker.note) if text)]
+    return [worker.label, *SIGNS[worker.state], " · ".join(worker.work(now)), ", ".join(text for text in (late, worker.note) if text)]
 
 
 def thinned(points: Sequence[Any], limit: int) -> Sequence[Any]:

@@ -36,6 +36,7 @@ from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.server.application import HttpPage
 from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.server.viewers import Viewers
+from fedcore.coordinator.site_api import SiteApi
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
 from fedcore.coordinator.storage.event_log import EventLog, append_missing_events
 from fedcore.coordinator.storage.recovery import recover
@@ -58,6 +59,7 @@ from fedcore.reporting.run_directory import (
     check_same_run,
     count_continuations,
     find_undelivered,
+    find_without_results,
     lock_run_dir,
     name_process,
     read_end,
@@ -168,6 +170,7 @@ class Coordinator:
         self._viewer_token = make_viewer_token(self._token_key or new_key())
         self._trackers = read_trackers(options.tracker)
         self._runtime: Runtime | None = None
+        self._sites: SiteApi | None = None
         self.storage = RunStorage(options.run_dir, options.termination_file)
         self._ticked = time.monotonic()
         self.ports: dict[str, int] = {}
@@ -217,11 +220,10 @@ class Coordinator:
         return given if given is not None else _DELIVERY_SECONDS if self._options.termination_file is None else 0.0
 
     def _has_only_to_deliver(self) -> bool:
-        """Return whether the run is complete, and all that remains is to deliver the final model to sites that lack it."""
+        """Return whether the run is complete, and all that remains is to deliver the final model or the results to sites that lack them."""
         job, run_dir = self._input.job, self._options.run_dir
-        if not (
-            self._delivery_seconds and find_undelivered(run_dir) & {site.name for site in job.spec.workers.sites if not site.suspended}
-        ):
+        admitted = {site.name for site in job.spec.workers.sites if not site.suspended}
+        if not (self._delivery_seconds and admitted and admitted & (find_undelivered(run_dir) | find_without_results(run_dir))):
             return False
         try:
             check_same_run(job, run_dir)
@@ -300,6 +302,7 @@ class Coordinator:
             if has_ended:
                 if self._view is not None:
                     await self._view.part()
+                await self._hand_out_results(runtime, stopped)
                 await self._settle_metrics(runtime, exposition, stopped)
             watcher.cancel()
             ticker.cancel()
@@ -315,6 +318,20 @@ class Coordinator:
     async def _wait_for_end(self, runtime: Runtime) -> None:
         await asyncio.shield(runtime.done)
         await self.storage.wait_for_results()
+
+    @property
+    def _results_seconds(self) -> float:
+        return self._options.results_seconds
+
+    async def _hand_out_results(self, runtime: Runtime, stopped: asyncio.Future[None]) -> None:
+        """Wait for the sites to fetch the results. The final files list those that have not, so a crash in between loses nothing."""
+        assert self._sites is not None
+        waiting = asyncio.create_task(self._sites.wait_for_sites(self._results_seconds))
+        await asyncio.wait((waiting, stopped), return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
+        if self._sites.has_delivered and runtime.engine.end is not None:
+            runtime.write_result(runtime.engine.end)
+            await self.storage.wait_for_results()
 
     async def _settle_metrics(self, runtime: Runtime, exposition: MetricsPage, stopped: asyncio.Future[None]) -> None:
         if self._options.pushgateway:
@@ -416,7 +433,8 @@ class Coordinator:
     def _observe(self, engine: Engine, event_log: EventLog) -> Counters:
         """Replay the run's past events to the counters and the view, and subscribe both to new events."""
         if self._make_view is not None:
-            self._view = self._make_view(engine, self._input.job.name, self._options.run_dir, self._namespace if self._input.uid else "")
+            namespace = self._namespace if self._input.uid and not self._input.on_hub else ""
+            self._view = self._make_view(engine, self._input.job.name, self._options.run_dir, namespace)
             for event in event_log.past():
                 self._show(event)
         counters = Counters(event_log.past())
@@ -450,7 +468,9 @@ class Coordinator:
     async def _listen(self, runtime: Runtime, exposition: MetricsPage) -> tuple[HttpServer, HttpServer]:
         options = self._options
         tls = None if self._certificate is None else self._certificate.context
-        server = HttpServer(options.host, options.port, Api(runtime, self._token_key, self._input.job.name), tls=tls)
+        promises = options.results_seconds > 0
+        self._sites = SiteApi(runtime, self._input.job.name, options.run_dir, options.project_archive, promises_results=promises)
+        server = HttpServer(options.host, options.port, Api(runtime, self._token_key, self._sites), tls=tls)
         routes: Routes = {"/metrics": exposition.page, "/progress": self._progress, "/healthz": self._healthz, "/readyz": self._readyz}
         if self._view is not None:
             routes = {**routes, **{path: Viewers(self._viewer_token).admit(route) for path, route in self._view.routes.items()}}
@@ -502,6 +522,8 @@ class Coordinator:
         self._runtime.generation = after.generation
         for event in changes(before, after):
             self._runtime.handle(event)
+        if self._sites is not None:
+            self._sites.recheck()
         for exited in after.exits if self._view is not None else ():
             if exited not in before.exits:
                 self._show(exited)
@@ -540,11 +562,18 @@ class Coordinator:
 
 
 class DeliveringCoordinator(Coordinator):
-    """Serves the final model of a job that has succeeded to the sites that were away; see `fedcore.engine.delivery`."""
+    """Serves the final model and the results of a job that has succeeded to the sites that were away; see `fedcore.engine.delivery`."""
 
     _AFTER_SIGNAL = "the job has succeeded; start the coordinator again for the sites that still lack the final model"
 
+    _until = 0.0
+
+    @property
+    def _results_seconds(self) -> float:
+        return max(self._until - time.monotonic(), self._options.results_seconds)
+
     async def _run(self) -> int:
+        self._until = time.monotonic() + self._delivery_seconds
         await self._build_and_serve()
         return 0
 
@@ -572,6 +601,7 @@ class DeliveringCoordinator(Coordinator):
             kind=partial(Delivery, sites=sites, end=ending, seconds=self._delivery_seconds),
         )
         self.storage.commit_start()
-        hint = "they get the final model when they return; you can stop this process, and start it again later"
-        log_event("waiting_for_sites", sites=", ".join(sorted(sites)), seconds=self._delivery_seconds, message=hint)
+        hint = "they get the final model and the results when they return; you can stop this process, and start it again later"
+        awaited = sorted(sites | find_without_results(run_dir))
+        log_event("waiting_for_sites", sites=", ".join(awaited), seconds=self._delivery_seconds, message=hint)
         return self._make_runtime(engine, versions, event_log, self._observe(engine, event_log)), None, None

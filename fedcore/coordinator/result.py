@@ -38,7 +38,7 @@ class ResultWriter:
         self._trackers = trackers or Trackers()
 
     def write(self, end: JobEnd) -> None:
-        """Write the files. Errors are only logged, because the job has ended already."""
+        """Write the files, or bring them up to date. Errors are only logged, because the job has ended already."""
         known_end = End(end.phase, end.reason, end.message)  # pass the end explicitly: a full disk may have kept it out of the log
         summary = summarize(read_events(self._run_dir / EVENTS), run_dir=self._run_dir, end=known_end)
         for write in (
@@ -51,7 +51,9 @@ class ResultWriter:
                 write()
             except OSError as error:
                 log_event("last_files_incomplete", error=str(error))
-        self._trackers.on_run_end(summary)
+        trackers, self._trackers = self._trackers, Trackers()  # they hear of the end only once
+        trackers.on_run_end(summary)
+        away = [*summary.get("sites_undelivered", ()), *summary.get("sites_without_results", ())]
         if self._termination_file is not None:
             message = {
                 "schema": 1,
@@ -62,7 +64,7 @@ class ResultWriter:
                 "rounds": summary["rounds_completed"],
                 "metrics": summary["metrics"] or {},
                 **_selection(summary),
-                **({"undelivered": summary["sites_undelivered"][:UNDELIVERED_SITES]} if "sites_undelivered" in summary else {}),
+                **({"undelivered": away[:UNDELIVERED_SITES]} if away else {}),
                 **({"workers_with_state": summary["workers_with_state"]} if "workers_with_state" in summary else {}),
                 **({"workers_lost_state": len(summary["workers_lost_state"])} if "workers_lost_state" in summary else {}),
                 "artifact": MODEL,

@@ -29,7 +29,7 @@ from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.protocol.events import Event, RoundClosed, RoundOpened, RunFinished, UpdateCompared, UpdateReceived
 from fedcore.protocol.messages import FaultCode
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
 
 if TYPE_CHECKING:
@@ -261,7 +261,7 @@ class Runtime:
                 self._background(self._write(self.aggregator.close(version, self._with_run(checkpoint), self.event_log.sync, opening)))
             case msg.JobEnd():
                 self.partial_uploads.drop_older(math.inf)
-                self._write_result(effect)
+                self.write_result(effect)
             case msg.Shutdown():
                 self._finish()
 
@@ -270,7 +270,13 @@ class Runtime:
             self._transforms = spec, spec.transforms
         return make_transforms(self._transforms[1])
 
-    def _write_result(self, end: msg.JobEnd) -> None:
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job has ended, and a crash cannot undo that."""
+        return self.engine.phase in {Phase.SUCCEEDED, Phase.FAILED} and (self._end_committed is None or self._end_committed.done())
+
+    def write_result(self, end: msg.JobEnd) -> None:
+        """Write the final files, and start to commit them."""
         if self._result_writer is not None:
             self._result_writer.write(end)
         self._end_committed = self._commit_end()
@@ -386,7 +392,7 @@ class Runtime:
             if not self._end_recorded:
                 self.engine.state.end = end
                 self._record(RunFinished(phase=end.phase, reason=str(end.reason), message=message, exit_code=end.exit_code))
-                self._write_result(end)
+                self.write_result(end)
         except Exception as another:  # noqa: BLE001 - the process ends anyway
             log_failure("internal_error", another)
         finally:
@@ -404,6 +410,7 @@ class Runtime:
         engine, now = self.engine, self.now()
         slowest = sorted(self._trips.items(), key=lambda item: -item[1][0])[:3]
         selection = model_selection(engine)
+        reports = sorted(engine.dispatcher.sessions.site_reports.values(), key=lambda one: not (one.reason or one.note))[:MAX_SITE_REPORTS]
         return Progress(
             schema=1,
             uid=self.uid,
@@ -420,6 +427,7 @@ class Runtime:
             registered=engine.members.live_count,
             sites=sorted(engine.spec.workers.site_slots & {worker.index for worker in engine.members.live()}),
             missing=engine.missing,
+            site_reports=[SiteStatement(site=one.site, reason=one.reason, note=one.note[:NOTE_CHARS]) for one in reports],
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(now), 3),
             late=self.late,

@@ -108,7 +108,7 @@ class Dispatcher:
             case msg.LeaveJob():
                 self._leave(event, now)
             case msg.ReportSite():
-                self.sessions.note_site(event.site, event.reason)
+                self.sessions.note_site(event)
             case msg.VersionWritten():
                 self._written(event)
             case msg.SumHeld():

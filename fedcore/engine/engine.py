@@ -63,12 +63,13 @@ class Engine(Driver):
         """Whether the supervisor has asked the job to end. If so, the final stages do not wait for workers."""
 
     @property
-    def size(self) -> dict[str, int]:
-        """The numbers of rounds, workers and required updates, under the names that events use."""
+    def size(self) -> dict[str, Any]:
+        """The numbers of rounds, workers and required updates, and the sites, under the names that events use."""
         return {
             "rounds": self.spec.rounds,
             "workers": self.spec.workers.replicas,
             "required": required(self.spec.quorum, self.spec.workers.trainers),
+            "sites": self.spec.workers.site_names or None,
         }
 
     def serves(self, version: int) -> bool:

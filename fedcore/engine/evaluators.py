@@ -71,13 +71,13 @@ class Evaluators:
     def awaited_until(self) -> float:
         """The time until which the open round waits for evaluators.
 
-        It waits for a live evaluator until the round's deadline, and for an absent one as long as a restart takes.
+        It waits for a live evaluator or a site until the round's deadline, and for another one as long as a restart takes.
         """
         return min(max(map(self._returns_by, self._pending), default=-math.inf), self._state.deadline or math.inf)
 
     def _returns_by(self, index: int) -> float:
         worker = self._state.members.at(index)
-        if worker is not None and worker.live:
+        if (worker is not None and worker.live) or index in self._state.validation_slots:
             return math.inf
         if index in self._state.given_up:
             return -math.inf

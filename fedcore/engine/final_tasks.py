@@ -147,6 +147,8 @@ class FinalTasks:
         state, worker = self._state, self._state.members.at(index)
         if worker is not None and worker.live:
             return math.inf if self._kind in worker.kinds else -math.inf
+        if self._kind is TaskKind.EVALUATE and index in state.validation_slots:
+            return math.inf
         if index in state.given_up:
             return -math.inf
         if self._kind is TaskKind.FINISH and not self._sessions.can_finish:

@@ -118,6 +118,7 @@ class ReportSite:
 
     site: str
     reason: str
+    note: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
         elif site is not None and site.suspended:
             absent.setdefault("its site is suspended", []).append(name)
         else:
-            reported = "" if site is None else sessions.site_reports.get(site.name, "")
+            reported = sessions.site_reports[site.name].reason if site is not None and site.name in sessions.site_reports else ""
             absent.setdefault(reported or _describe_absence(state, sessions.left.get(index, ""), index), []).append(name)
     groups = [*absent.items(), *busy.items()][:MAX_MISSING]
     return [Missing(workers=first_names(names, _NAMED), reason=one_line(reason)) for reason, names in groups]

@@ -46,8 +46,8 @@ class Sessions:
         """When each worker last left or was lost, by index. A restart of the coordinator counts as losing all workers."""
         self.left: dict[int, str] = {}
         """Why each worker left, by index. An entry is removed when the worker returns."""
-        self.site_reports: dict[str, str] = {}
-        """The reason that each site gives for not taking part, by name."""
+        self.site_reports: dict[str, msg.ReportSite] = {}
+        """What each site has last said, by name."""
         self.can_finish = False
         """Whether the task implements ``finish``. False until a worker with that method has registered."""
 
@@ -117,11 +117,11 @@ class Sessions:
         self.lost_at[worker.index], self.left[worker.index] = now, reason
         self._state.record(WorkerLeft(worker=worker.name, reason=reason))
 
-    def note_site(self, site: str, reason: str) -> None:
-        """Record why a site does not take part, if that has changed."""
-        if reason != self.site_reports.get(site, ""):
-            self.site_reports[site] = reason
-            self._state.record(SiteReported(site=site, reason=reason))
+    def note_site(self, report: msg.ReportSite) -> None:
+        """Record what a site says, if that has changed."""
+        if report != self.site_reports.get(report.site, msg.ReportSite(report.site, "")):
+            self._state.record(SiteReported(site=report.site, reason=report.reason, note=report.note))
+        self.site_reports[report.site] = report
 
     def apply_spec(self, old: Spec, now: float) -> None:
         """Remove the workers for which the changed spec no longer has a slot."""

@@ -1,4 +1,4 @@
-"""The stage STARTING: wait for a quorum of workers, and a little longer for the others."""
+"""The stage STARTING: wait for a quorum of workers and the validation sites, and a little longer for the others."""
 
 from __future__ import annotations
 
@@ -42,19 +42,27 @@ class Startup:
         wait = min(max(took, MIN_START_WAIT_SECONDS), MAX_START_WAIT_SECONDS)
         return min(self._quorum_since + wait, math.inf if self.deadline is None else self.deadline)
 
+    @property
+    def _is_ready(self) -> bool:
+        state = self._state
+        validators = map(state.members.at, state.validation_slots)
+        return state.members.live_count >= state.required and all(one is not None and one.live for one in validators)
+
     def check_deadline(self, now: float) -> EndRequest | None:
         """Return an end request if the job could not start in time, else None."""
         state, live = self._state, self._state.members.live_count
-        could_begin = self._quorum_since is not None and live >= state.required
+        could_begin = self._quorum_since is not None and self._is_ready
         if could_begin or self.deadline is None or now < self.deadline:
             return None
-        message = f"{live} of {state.required} required workers after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
+        lacking = f"{live} of {state.required} required workers"
+        lacking += " but not all validation sites" if live >= state.required and not self._is_ready else ""
+        message = f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
         return EndRequest(EndReason.STARTUP_DEADLINE_EXCEEDED, message)
 
     def advance(self, now: float) -> None:
         """Enter BETWEEN when the wait is over."""
         state, live = self._state, self._state.members.live_count
-        if live < state.required:
+        if not self._is_ready:
             self._quorum_since = None
             return
         if self._quorum_since is None:

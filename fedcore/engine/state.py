@@ -174,6 +174,12 @@ class SharedState:
         """The training workers that have failed permanently, in the order in which they were given up."""
         return [worker for index, worker in self.given_up.items() if index < self.spec.workers.trainers]
 
+    @property
+    def validation_slots(self) -> set[int]:
+        """The evaluators that belong to sites. The job waits for them even while they are absent, unless their site is suspended."""
+        sites = self.spec.workers.sites if self.spec.workers.evaluators else ()
+        return {index for site in sites if not site.suspended for index in site.slots if self.is_evaluator(index)} - self.given_up.keys()
+
     def is_evaluator(self, index: int | None) -> bool:
         """Return whether the worker with this index only evaluates."""
         return index is not None and self.spec.workers.trainers <= index < self.spec.workers.replicas

@@ -335,7 +335,7 @@ class _Runner:
             if end.reason is EndReason.INTERRUPTED:
                 self._note(RunInterrupted(run_dir=str(path)))
             else:
-                events.append(_end_event(end, events[-1] if events else None))
+                events.append(end_event(end, events[-1] if events else None))
                 self._view.event(events[-1])
                 with self._reporting_write_errors():
                     self._tail.append_after(events[-1].to_line())
@@ -373,7 +373,7 @@ class _Runner:
         self.monitor.close()
 
 
-def _end_event(end: End, last: Event | None) -> RunFinished:
+def end_event(end: End, last: Event | None) -> RunFinished:
     """Return the last event for a job whose coordinator has ended. The runner writes it, because the log has no other writer now."""
     return RunFinished(
         time=current_time(),

@@ -15,7 +15,7 @@ from fedcore.local.event_tail import EventTail
 from fedcore.local.resume import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import JOB
+from fedcore.protocol.run_files import EVENTS, HUB_JOBS, JOB
 from fedcore.reporting.run_directory import find_process
 from fedcore.reporting.views.final_message import short
 from fedcore.reporting.views.live_state import describe_clients
@@ -24,7 +24,7 @@ from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from fedcore.spec import FederatedJob, Quorum
 
@@ -42,8 +42,13 @@ def current_summary(run_dir: Path) -> dict[str, Any]:
     return summary
 
 
+def find_hub() -> Path:
+    """Return the directory in which commands look for a hub. It may not exist."""
+    return Path(os.environ.get("FEDCORE_HUB_DIR") or "hub")
+
+
 def find_run(text: str, *, download: bool = False) -> Path:
-    """Return a run directory, given its path, its name in ./runs, or ``latest`` for the newest one there.
+    """Return a run directory, given its path, its name in ./runs, the name or ID of a hub's job, or ``latest`` for the newest of all.
 
     With ``download``, an ``s3://`` location is accepted too, and copied to ./runs.
 
@@ -57,8 +62,11 @@ def find_run(text: str, *, download: bool = False) -> Path:
             raise NoRunError(f"this command needs a run on this computer; for {text}, use `fedcore why` or `fedcore report`")
         return copy_from_bucket(text, _RUNS / ("s3-" + text.removeprefix(S3).strip("/").replace("/", "-")))
     path = Path(text)
-    if text == _LATEST and not path.exists():
-        newest = newest_run(_RUNS)
+    jobs = sorted(file.parent for file in (find_hub() / HUB_JOBS).glob(f"[0-9]*/{EVENTS}"))
+    if not (path / EVENTS).exists() and (named := [job for job in jobs if text in {job.name, job.name.split("-", 2)[-1]}]):
+        path = named[-1]
+    elif text == _LATEST and not path.exists():
+        newest = max(filter(None, [newest_run(_RUNS), *jobs[-1:]]), key=lambda run: (run / EVENTS).stat().st_mtime, default=None)
         if newest is None:
             raise NoRunError(f"no run found in {_RUNS}/; `fedcore run` starts one")
         path = newest
@@ -70,12 +78,14 @@ def find_run(text: str, *, download: bool = False) -> Path:
     return path
 
 
-def follow(run_dir: Path, *, log_format: Literal["text", "json"] = "text") -> dict[str, Any]:
-    """Show a run until it ends, and return its summary."""
+def follow(
+    run_dir: Path, *, log_format: Literal["text", "json"] = "text", steps: Iterable[object] | None = None, page: str | None = None
+) -> dict[str, Any]:
+    """Show a run until it ends, and return its summary. A hub's job has its own ``steps`` instead of `while_running`, and ``page``."""
     tail = EventTail(run_dir, from_start=True)
     job = load_job(run_dir / JOB)
     past = tail.read()
-    page = next((f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), "")
+    page = page or next((f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), "")
     extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
     subtitle = " · ".join(describe_clients(job.spec.simulation))
     evaluators = job.spec.workers.evaluators
@@ -84,7 +94,7 @@ def follow(run_dir: Path, *, log_format: Literal["text", "json"] = "text") -> di
     ) as view:
         for event in past:
             view.event(event)
-        for _ in while_running(run_dir):
+        for _ in steps or while_running(run_dir):
             for event in tail.read():
                 view.event(event)
             view.refresh()

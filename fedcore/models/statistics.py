@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.strategy import Replies, Request, Strategy, StrategyContext
+from fedcore.tables.statistics.description import result_files
 from fedcore.tables.statistics.question import read_question
-from fedcore.tables.statistics.sums import zero_sums
+from fedcore.tables.statistics.sums import from_sums, zero_sums
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
@@ -43,5 +44,7 @@ class PooledStatistics(Strategy):
         return Request("sums", state, reduce="sum")
 
     def update(self, state: Weights, replies: Replies) -> Weights:  # noqa: ARG002 - as above
-        """Return the new totals, with the shapes and dtypes of ``state``."""
-        return dict(replies)
+        """Return the new totals, with the shapes and dtypes of ``state``, and write them as tables."""
+        totals = dict(replies)
+        self.context.files.update(result_files(from_sums(totals)))
+        return totals

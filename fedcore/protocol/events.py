@@ -74,7 +74,7 @@ class Event(BaseModel):
 class RunStarted(Event):
     """The first coordinator of the run has started."""
 
-    omitted_if_none = frozenset({"evaluators", "code"})
+    omitted_if_none = frozenset({"evaluators", "sites", "code"})
 
     event: Literal["run_started"] = "run_started"
     run_id: str = ""
@@ -95,6 +95,8 @@ class RunStarted(Event):
     """``spec.aggregation.algorithm``, or ``strategy``."""
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
+    sites: dict[str, str] | None = None
+    """The name to show for each worker that belongs to a site."""
     code: str | None = None
     """On a cluster: the project's short digest and the workers' image or profile, such as ``project=3fa9c2d81b07 profile=default``.
     With ``fedcore run``: a digest of the modules of the task and the strategy, such as ``modules=81b073fa9c2d``."""
@@ -164,10 +166,13 @@ class ClockJumped(Event):
 class SpecChanged(Event):
     """The job was changed while running. The values are the new ones."""
 
+    omitted_if_none = frozenset({"sites"})
+
     event: Literal["spec_changed"] = "spec_changed"
     rounds: int
     workers: int
     required: int
+    sites: dict[str, str] | None = None
 
 
 class Listening(Event):
@@ -213,12 +218,22 @@ class WorkerLeft(Event):
 
 
 class SiteReported(Event):
-    """A site has said why it does not take part, or that it no longer has such a reason."""
+    """A site has said why it does not take part, that it no longer has such a reason, or something else."""
 
     event: Literal["site_reported"] = "site_reported"
     site: str
     reason: str
     """For example, that it is waiting for approval, or that its disk is full. Empty when that is over."""
+    note: str = ""
+    """Which metrics it will not share, and what its steward tells the organizer."""
+
+
+class ResultsPromised(Event):
+    """A site polls this coordinator, so it gets the results if one of its workers takes part."""
+
+    event: Literal["results_promised"] = "results_promised"
+    site: str
+    workers: list[str]
 
 
 class RoundOpened(Event):
@@ -595,6 +610,13 @@ class ModelDelivered(Event):
     workers: list[str]
 
 
+class ResultsDelivered(Event):
+    """A site has confirmed the results, or no longer wants them. This line comes after ``run_finished``."""
+
+    event: Literal["results_delivered"] = "results_delivered"
+    site: str
+
+
 LogEvent: TypeAlias = (
     RunStarted
     | CoordinatorResumed
@@ -609,6 +631,7 @@ LogEvent: TypeAlias = (
     | WorkerLost
     | WorkerLeft
     | SiteReported
+    | ResultsPromised
     | RoundOpened
     | RoundProgressed
     | TaskSent
@@ -632,6 +655,7 @@ LogEvent: TypeAlias = (
     | FinishFailed
     | RunFinished
     | ModelDelivered
+    | ResultsDelivered
 )
 """Everything that events.jsonl may hold."""
 

@@ -39,6 +39,8 @@ METHODS: dict[str, Method] = {
         {"token": "string", "report": "struct"},
         "Return the jobs that include a site as JSON, signed by the hub; the token answers a challenge, for index and attempt 0.",
     ),
+    "fedcore.project": Method("base64", {"token": "string"}, "Return the archive of the code that a job offers to its sites."),
+    "fedcore.results": Method("struct", {"token": "string"}, "Return the signed results of a job to a site that has taken part."),
     "fedcore.next_task": Method(
         "struct", {"session": "string", "wait_seconds": "double"}, "Return the next task; wait up to wait_seconds for one."
     ),

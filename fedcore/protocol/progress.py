@@ -8,6 +8,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 MAX_MISSING = 16
 """Maximum number of different reasons for which workers are listed as missing."""
+MAX_SITE_REPORTS = 32
+NOTE_CHARS = 300
+"""How much of a site's note the progress has. The event log has all of it."""
 BUCKET_UNAVAILABLE = "BucketUnavailable"
 """Reason of a coordinator that cannot reach its bucket. While it is starting, its `Progress` then has only a message, and no figures."""
 
@@ -25,6 +28,16 @@ class Missing(BaseModel):
     def sentence(self) -> str:
         """The workers and the reason as a sentence, without a final period."""
         return f"Missing {self.workers}: {self.reason}"
+
+
+class SiteStatement(BaseModel):
+    """What a site has last said about the job; see `fedcore.protocol.events.SiteReported`."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+    site: str
+    reason: str = ""
+    note: str = ""
 
 
 class Progress(BaseModel):
@@ -50,6 +63,7 @@ class Progress(BaseModel):
     sites: list[Annotated[int, Field(ge=0, le=999)]] = Field([], max_length=1000)
     """Indexes of the live workers that belong to sites."""
     missing: list[Missing] = Field([], max_length=MAX_MISSING)
+    site_reports: list[SiteStatement] = Field([], max_length=MAX_SITE_REPORTS)
     quorum_met: bool
     quorum_lost_seconds: float
     late: int

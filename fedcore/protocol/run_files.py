@@ -25,6 +25,8 @@ LOGS = "logs"
 STATE = "state"
 PLOTS = "plots"
 REPORT = "report.html"
+HUB_JOBS = "jobs"
+"""The folder of a hub that has the run directories of its jobs."""
 
 
 def worker_name(index: int) -> str:

@@ -38,6 +38,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.reporting.run_state import RunState
+from fedcore.reporting.site_names import SiteNames
 from fedcore.reporting.tables import Tables, quantile, with_all_columns
 from fedcore.spec.main_metric import leading_metric, main_first
 
@@ -253,6 +254,7 @@ class RunHistoryBuilder:
 
     def __init__(self) -> None:
         self._state = RunState()
+        self._names = SiteNames()
         self._tables = Tables()
         self._rows: list[dict[str, Any]] = []
         self._entries: dict[str, dict[int, WorkerRound]] = {}
@@ -270,6 +272,7 @@ class RunHistoryBuilder:
         """Add the next event."""
         is_continuing = self._state.is_continuing(event)
         self._state.feed(event)
+        event = self._names.apply(event)
         self._rows += (row.values for row in self._tables.feed(event) if row.table == "rounds")
         if not is_continuing and (found := describe_incident(event)) is not None:
             self._incidents.append(Incident(event.time, self._round, *found))

@@ -1,4 +1,4 @@
-"""Render text, tables and pictures as a self-contained HTML file. `render` requires jinja2 (the extra ``report``)."""
+"""Render text, tables and pictures as a self-contained HTML file."""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import csv
+import io
 import re
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -16,6 +17,7 @@ from fedcore.protocol.run_files import RESULTS
 from fedcore.reporting.html_page import Picture, Section, Table, number, size
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
 _PICTURES = {".png": "image/png", ".svg": "image/svg+xml"}
@@ -31,32 +33,37 @@ def result_files(run_dir: Path) -> list[Path]:
 
 def result_tables(run_dir: Path) -> list[Table]:
     """Return the CSV files that are small enough to show, with numbers rounded to four digits."""
-    return [table for path in _small(run_dir, ".csv") if (table := _read_table(path))]
+    return _tables(result_files(run_dir))
 
 
-def results_section(run_dir: Path) -> Section:
-    """Return the report's section: pictures, tables, and the list of all files."""
-    tables, files = result_tables(run_dir), [(f"{RESULTS}/{path.name}", size(path.stat().st_size)) for path in result_files(run_dir)]
+def _tables(paths: Sequence[Path]) -> list[Table]:
+    return [table for path in _small(paths, ".csv") if (table := parse_table(path, path.read_bytes()))]
+
+
+def results_section(paths: Sequence[Path], folder: str = f"{RESULTS}/") -> Section:
+    """Return the report's section on result files: pictures, tables, and their list. ``folder`` is their path from the report."""
+    tables, files = _tables(paths), [(folder + path.name, size(path.stat().st_size)) for path in paths]
     pictures = [
         Picture(f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{base64.b64encode(path.read_bytes()).decode()}", _title(path))
-        for path in _small(run_dir, *_PICTURES)
+        for path in _small(paths, *_PICTURES)
     ]
     listing = [Table("Files", ("file", "size"), files)] if files else []
     return Section("Results", pictures=pictures, tables=tables + listing)
 
 
-def _small(run_dir: Path, *suffixes: str) -> list[Path]:
-    return [path for path in result_files(run_dir) if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES][:_MAX_SHOWN]
+def _small(paths: Sequence[Path], *suffixes: str) -> list[Path]:
+    return [path for path in paths if path.suffix in suffixes and path.stat().st_size <= _MAX_BYTES][:_MAX_SHOWN]
 
 
 def _title(path: Path) -> str:
     return printable(path.stem.replace("_", " ").capitalize())
 
 
-def _read_table(path: Path) -> Table | None:
+def parse_table(path: Path, content: bytes) -> Table | None:
+    """Return a CSV file as a table that is named after its path, or None if it is malformed or too large to show."""
     try:
-        with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
-            lines = list(islice(filter(None, csv.reader(file)), _MAX_ROWS + 2))
+        file = io.StringIO(content.decode("utf-8-sig", "replace"), newline="")
+        lines = list(islice(filter(None, csv.reader(file)), _MAX_ROWS + 2))
     except csv.Error:
         return None
     if not 1 < len(lines) <= _MAX_ROWS + 1 or len(lines[0]) > _MAX_COLUMNS or any(len(line) != len(lines[0]) for line in lines):

@@ -27,9 +27,12 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.events import (
     Event,
     ModelDelivered,
+    ResultsDelivered,
+    ResultsPromised,
     RunContinued,
     RunFinished,
     RunStarted,
+    WorkerRegistered,
     current_time,
     format_time,
     parse_event,
@@ -177,6 +180,11 @@ def find_undelivered(run_dir: Path) -> set[str]:
     end = read_end(run_dir)
     away = set((end and end.undelivered) or ())
     return away and away - {event.site for event in read_events(run_dir / EVENTS, ModelDelivered)}
+
+
+def find_without_results(run_dir: Path) -> set[str]:
+    """Return the sites that have taken part with ``fedcore site run``, and have not confirmed the results."""
+    return RunState.of(read_events(run_dir / EVENTS, ResultsPromised, ResultsDelivered, WorkerRegistered)).without_results
 
 
 def count_continuations(run_dir: Path) -> int:

@@ -6,6 +6,7 @@ from collections import Counter
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
 from fedcore.reporting.history import FAULTS
@@ -64,10 +65,6 @@ def run_page(
         Sentences on the job's disclosure level.
     """
     phase = summary["phase"]
-    done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
-    ending = f"{phase}: {done}" if phase in {Phase.SUCCEEDED, Phase.RUNNING} else f"{phase}: {summary['reason']} after {done}"
-    if phase == Phase.SUCCEEDED and summary["reason"] != EndReason.COMPLETED:
-        ending = f"{phase}: {summary['reason']} after {done}"
     messages = [summary["message"]] if summary["message"] else []
     messages += describe_caveats(summary)
     if not history.rounds:
@@ -83,8 +80,9 @@ def run_page(
         title=f"{summary['job']}: {phase}",
         heading=summary["job"],
         phase=phase,
-        ending=ending,
+        ending=describe_ending(summary),
         notes=[*messages, *notes],
+        facts=list_sites(summary),
         sections=[
             *results,
             *model_sections(summary, history, model_plots(history, _CAPTIONS), pictures),
@@ -93,6 +91,18 @@ def run_page(
         ],
         job=job,
     )
+
+
+def describe_ending(summary: Mapping[str, Any]) -> str:
+    """Return a run's phase and rounds, and the reason if it has ended early."""
+    phase, done = summary["phase"], f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
+    is_regular = phase == Phase.RUNNING or (phase, summary["reason"]) == (Phase.SUCCEEDED, EndReason.COMPLETED)
+    return f"{phase}: {done}" if is_regular else f"{phase}: {summary['reason']} after {done}"
+
+
+def list_sites(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the sites of a run as facts of a page."""
+    return [(key.replace("_", " "), first_names(summary[key], _MAX_WORKERS)) for key in ("sites", "validation_sites") if key in summary]
 
 
 def _facts(summary: Mapping[str, Any], history: RunHistory) -> list[tuple[str, str]]:

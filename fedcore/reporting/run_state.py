@@ -23,12 +23,15 @@ from fedcore.protocol.events import (
     PrecisionLost,
     QuorumLost,
     QuorumRegained,
+    ResultsDelivered,
+    ResultsPromised,
     RolledBack,
     RoundClosed,
     RoundOpened,
     RunContinued,
     RunFinished,
     RunStarted,
+    SiteReported,
     SpecChanged,
     UpdateReceived,
     VersionEvaluated,
@@ -105,6 +108,10 @@ class RunState:
     """Workers that could not finish, with the reason."""
     delivered: set[str] = field(default_factory=set)
     """Sites that have received the final model after the end."""
+    promised: dict[str, list[str]] = field(default_factory=dict)
+    """Sites that poll the coordinator and have not confirmed the results, with their workers."""
+    notes: dict[str, str] = field(default_factory=dict)
+    """The latest note of each site."""
     workers_with_state: int = 0
     """Number of workers that have saved a client state."""
     state_lost: dict[str, int] = field(default_factory=dict)
@@ -140,6 +147,11 @@ class RunState:
     def evaluators(self) -> int:
         """Number of workers that only evaluate."""
         return 0 if self.started is None else self.started.evaluators or 0
+
+    @property
+    def without_results(self) -> set[str]:
+        """The sites that have taken part, and are still owed the results."""
+        return {site for site, workers in self.promised.items() if not self.attempts.keys().isdisjoint(workers)}
 
     @property
     def measured(self) -> dict[int, dict[str, float]]:
@@ -206,6 +218,12 @@ class RunState:
             case ModelDelivered():
                 self.delivered.add(event.site)
                 self.unfinished = {name: why for name, why in self.unfinished.items() if name not in event.workers}
+            case ResultsPromised():
+                self.promised[event.site] = event.workers
+            case ResultsDelivered():
+                self.promised.pop(event.site, None)
+            case SiteReported():
+                self.notes[event.site] = event.note
             case ClientStateLost():
                 self.state_lost[event.worker] = event.round
             case FileDamaged():

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count, first_names, printable
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
+from fedcore.protocol.run_files import worker_name
 from fedcore.reporting.run_state import RunState
 from fedcore.spec.main_metric import TEST_PREFIX
 
@@ -69,6 +70,15 @@ def summarize(
     undelivered = [site for site in (finished and finished.undelivered) or () if site not in state.delivered]
     final = evaluated is not None and evaluated.version == max(state.with_quorum, default=0)
     evaluators, rollbacks = state.evaluators, [{"round": one.version or 0, "problem": one.problem} for one in state.rollbacks]
+    names, trainers = ({}, 0) if size is None else (size.sites or {}, size.workers - evaluators)
+    validators = [names[name] for name in map(worker_name, range(trainers, trainers + evaluators)) if name in names]
+    sites = {
+        "sites": [name for name in names.values() if name not in validators],
+        "validation_sites": validators,
+        "site_notes": {site: note for site, note in state.notes.items() if note},
+        "sites_undelivered": undelivered,
+        "sites_without_results": sorted(state.without_results - set(undelivered)) if end_fields["phase"] == Phase.SUCCEEDED else [],
+    }
     return {
         "schema": 1,
         "job": job if started is None else started.job,
@@ -84,14 +94,16 @@ def summarize(
         "duration_s": 0.0 if until is None else round(state.seconds_until(until), 3),
         "quorum": {"required": None if size is None else size.required, "rounds_with_quorum": sum(state.with_quorum.values())},
         "updates": state.updates,
-        "workers_left_out": _left_out(state.trainers, state.contributors, 0 if size is None else size.workers - evaluators),
-        "workers_unfinished": state.unfinished,
-        **({"sites_undelivered": undelivered} if undelivered else {}),
+        "workers_left_out": [names.get(name, name) for name in _left_out(state.trainers, state.contributors, trainers)],
+        "workers_unfinished": {names.get(name, name): why for name, why in state.unfinished.items()},
+        **{key: value for key, value in sites.items() if value},
         **({"tensors_imprecise": sorted(state.imprecise)} if state.imprecise else {}),
         **({"clients_unbatched": list(state.unbatched)} if state.unbatched else {}),
         **({"best_damaged": state.damaged[best]} if (best := evaluated and evaluated.best_version) in state.damaged else {}),
         **({"workers_with_state": state.workers_with_state} if state.workers_with_state else {}),
-        **({"workers_lost_state": state.state_lost} if state.state_lost else {}),
+        **(
+            {"workers_lost_state": {names.get(name, name): number for name, number in state.state_lost.items()}} if state.state_lost else {}
+        ),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         "worker_restarts": state.worker_restarts if worker_restarts is None else worker_restarts,
         "coordinator_restarts": state.coordinator_restarts if coordinator_restarts is None else coordinator_restarts,
@@ -186,6 +198,11 @@ def _name_rounds(numbers: Collection[int]) -> str:
     return f"{'round' if len(numbers) == 1 else 'rounds'} {first_names([*map(str, numbers)], 5)}"
 
 
+def describe_note(site: str, note: str) -> str:
+    """Quote a site's note, which is untrusted text."""
+    return f'{site} says: "{printable(note)}"'
+
+
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each flaw of the result, such as workers whose data is not in it, or a metric that covers only some."""
     sentences = []
@@ -202,6 +219,9 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         sentences.append(f"{listed} lost the client state and went on from the initial one, so the result differs from an undisturbed run")
     if away := summary.get("sites_undelivered"):
         sentences.append(f"the final model has not reached {first_names(away, 5)} yet")
+    if away := summary.get("sites_without_results"):
+        sentences.append(f"the results have not reached {first_names(away, 5)} yet")
+    sentences += [describe_note(site, note) for site, note in summary.get("site_notes", {}).items()]
     if summary.get("main_metric") and "best" not in summary:
         reported = first_names(sorted(summary["metrics"] or summary.get("initial_metrics") or ["none"]), 8)
         sentences.append(f"no evaluation had {summary['main_metric']} (evaluation.metric), so there is no best model; reported: {reported}")
@@ -210,7 +230,8 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         and summary["metrics"] is not None
         and not any(name.startswith(TEST_PREFIX) for name in summary["metrics"])
     ):
-        sentences.append("no worker of workers.evaluators has sent metrics of the final model, so there is no result on the test set")
+        whose = first_names(summary.get("validation_sites", ["workers.evaluators"]), 5)
+        sentences.append(f"no worker of {whose} has sent metrics of the final model, so there is no result on the test set")
     if failed := summary.get("metrics_failed"):
         advice = "return None for a metric that is only undefined on a site's data"
         when = _name_rounds(sorted({number for numbers in failed.values() for number in numbers}))

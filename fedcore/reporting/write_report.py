@@ -1,6 +1,6 @@
 """Write the report of a run: summary, tables, plots and an HTML page, all from its events.
 
-Plots and the page require matplotlib and jinja2 (the extra ``report``), which are imported when they are needed.
+Plots and the page require matplotlib (the extra ``report``), which is imported when it is needed.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class NoRunError(Exception):
 
 
 def can_draw() -> bool:
-    """Return whether matplotlib and jinja2 are installed, without importing them."""
-    return all(find_spec(name) is not None for name in ("matplotlib", "jinja2"))
+    """Return whether matplotlib is installed, without importing it."""
+    return find_spec("matplotlib") is not None
 
 
 def check_run_dir(path: Path) -> None:
@@ -103,7 +103,7 @@ def write_report(run_dir: Path, summary: Mapping[str, Any], notes: Sequence[str]
     OSError
         They cannot be written. An earlier page is kept.
     ImportError
-        matplotlib or jinja2 is not installed.
+        matplotlib is not installed.
     """
     try:
         job = (run_dir / JOB).read_text("utf-8", "replace")
@@ -116,13 +116,12 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
     """Write the plots and the page from a history."""
     from fedcore.reporting.html_page import render
     from fedcore.reporting.plots import draw
-    from fedcore.reporting.results import results_section
+    from fedcore.reporting.results import result_files, results_section
     from fedcore.reporting.run_page import run_page
 
     pictures = draw(history)
-    page = render(
-        run_page(summary, history, pictures, job=job, notes=notes, results=[results_section(run_dir)], disclosure=_read_disclosure(run_dir))
-    )
+    results = [results_section(result_files(run_dir))]
+    page = render(run_page(summary, history, pictures, job=job, notes=notes, results=results, disclosure=_read_disclosure(run_dir)))
     folder = run_dir / PLOTS
     folder.mkdir(exist_ok=True)
     files = {f"{name}.{kind}": content for name, kinds in pictures.items() for kind, content in kinds.items()}

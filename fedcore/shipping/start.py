@@ -49,7 +49,8 @@ def start(command: Sequence[str], parts: Path, sha256: str, into: Path, *, requi
     for folder in (project, environment):  # a restarted container finds what its predecessor has changed
         shutil.rmtree(folder, ignore_errors=True)
     try:
-        unpack(b"".join(part.read_bytes() for part in sorted(parts.glob("part-*"))), sha256, project)
+        archive = b"".join(part.read_bytes() for part in sorted(parts.glob("part-*")))
+        unpack(archive, sha256, project)
         if requirements:
             python = _satisfy(requirements, source, environment) or python
     except InstallError as error:
@@ -59,6 +60,9 @@ def start(command: Sequence[str], parts: Path, sha256: str, into: Path, *, requi
     if command[0] != "coordinator":  # it holds the job's keys, so it only reads files of the project and must never import one
         os.chdir(project)
         os.environ["FEDCORE_JOB_DIR"] = str(project)
+    else:
+        (into / "project.tar.gz").write_bytes(archive)
+        os.environ["FEDCORE_PROJECT_ARCHIVE"] = str(into / "project.tar.gz")
     os.execv(python, [str(python), "-P", "-m", "fedcore.cli.main", *command])  # noqa: S606 - our own interpreter
 
 

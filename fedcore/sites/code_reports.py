@@ -68,8 +68,8 @@ class CodeReports:
         if self._code.get(site) != code:
             self._code.pop(site, None)
         self._cleared.pop(site, None)
-        expected, now = ExpectedCode.of(spec), self._clock()
-        if expected.pinned or code is None:
+        expected, now = ExpectedCode(may_differ=spec.workers.code.may_differ), self._clock()
+        if code is None:
             return expected
         self._code[site], self._since = code, min(self._since, now)
         admitted = {site, *(one.name for one in spec.workers.sites if not one.suspended)}

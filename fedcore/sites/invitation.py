@@ -1,4 +1,4 @@
-"""The two files that set up a job with sites: the organizer's invitation, and each site's reply. Neither contains a secret.
+"""The two files that set up a federation: the organizer's invitation, and each site's reply. Neither contains a secret.
 
 A checksum detects accidental damage. To detect forgery, people compare the fingerprints that the commands print.
 """
@@ -6,7 +6,6 @@ A checksum detects accidental damage. To detect forgery, people compare the fing
 from __future__ import annotations
 
 import json
-from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self
 
 from pydantic import AfterValidator, Field, ValidationError
@@ -16,7 +15,6 @@ from fedcore._util.text import printable
 from fedcore.client.options import check_public, check_url
 from fedcore.protocol.auth.certificates import only_certificates
 from fedcore.protocol.auth.keys import is_signed, public_text, show_fingerprint, sign
-from fedcore.spec.loading import InvalidJobError, parse_job
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -24,9 +22,8 @@ if TYPE_CHECKING:
 
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    from fedcore.spec import FederatedJob
-
 _MAX_BYTES = 4 * 2**20
+_SiteName = Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]{0,44}$")]
 _Key = Annotated[str, Field(min_length=1), AfterValidator(check_public)]
 
 
@@ -85,7 +82,7 @@ class _Letter(Model):
         try:
             letter = cls.model_validate(content)
             letter._check()  # noqa: SLF001 - of this class
-        except (ValueError, InvalidJobError) as error:
+        except ValueError as error:
             first = error.errors()[0] if isinstance(error, ValidationError) else None
             problem = str(error) if first is None else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
             theirs = str(content.get("fedcore"))[:64]
@@ -94,7 +91,7 @@ class _Letter(Model):
         return letter
 
     def _check(self) -> None:
-        """Raise ValueError or `InvalidJobError` if the content is invalid."""
+        """Raise ValueError if the content is invalid."""
 
 
 def _checksum(content: dict[str, Any]) -> str:
@@ -102,7 +99,7 @@ def _checksum(content: dict[str, Any]) -> str:
 
 
 class Invitation(_Letter):
-    """Everything that a site needs to reach the hub, to authenticate it, and to write its own policy."""
+    """Everything that a site needs to reach the hub and to authenticate it."""
 
     KIND: ClassVar[str] = "invitation"
 
@@ -110,21 +107,10 @@ class Invitation(_Letter):
     hub_key: _Key
     certificate_authority: str
     """Certificates in PEM format. If empty, those of the site's system apply."""
-    job: dict[str, Any]
-
-    @cached_property
-    def parsed_job(self) -> FederatedJob:
-        """The job."""
-        return parse_job(self.job, "job")
-
-    @property
-    def file_name(self) -> str:
-        """Name of its file."""
-        return f"{self.parsed_job.name}.invitation"
+    sites: tuple[_SiteName, ...] = Field(min_length=1, strict=False)
+    """Names of the sites that may reply."""
 
     def _check(self) -> None:
-        if not self.parsed_job.spec.workers.sites:
-            raise ValueError("its job has no sites")
         if self.certificate_authority:
             only_certificates(self.certificate_authority.encode())
 
@@ -134,7 +120,7 @@ class Reply(_Letter):
 
     KIND: ClassVar[str] = "reply"
 
-    site: str = Field(pattern=r"^[a-z][a-z0-9-]{0,44}$")
+    site: _SiteName
     public_key: _Key
     invitation: str
     """Fingerprint of the invitation."""

@@ -1,17 +1,19 @@
 """Messages between a hub and a site: the jobs offered to the site, and the site's report.
 
-A **hub** is an organizer's single endpoint. A standalone coordinator is a hub with one job; on a cluster, the gateway serves all jobs. At
+A **hub** is an organizer's single endpoint: ``fedcore hub serve``, a cluster's gateway, or a standalone coordinator with its one job. At
 ``/site/RPC2`` under this endpoint, the site calls ``fedcore.challenge``, authenticates with the response
 (`fedcore.protocol.auth.keys.prove` with index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies
 cannot tamper with it.
+
+A job's files are at ``/site/RPC2`` under `Offer.path`, where the site authenticates in the same way against `Offer.coordinator_key`.
+``fedcore.project`` returns the archive of its code, and ``fedcore.results`` returns `sign_results` once the job has ended.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, computed_field
 from pydantic.alias_generators import to_camel
@@ -21,6 +23,7 @@ from fedcore.protocol.auth.keys import is_signed, read_public, show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
+from fedcore.spec.models import Study
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -30,9 +33,21 @@ if TYPE_CHECKING:
     from fedcore.spec import Site, Spec
 
 MAX_REASON_CHARS = 200
+MAX_JOBS = 1000
+"""Maximum number of jobs in a site's report."""
+MAX_NOTE_CHARS = 2000
+MAX_RESULTS_BYTES = 8 * 2**20
+"""Maximum size of the archive with a job's results."""
+QUEUED = "Queued"
+"""`Offer.phase` of a job that has no coordinator for the moment. Sites decide on it, but start no worker."""
 DELIVERING = "Delivering"
-"""`Offer.phase` of a job on a cluster that has succeeded, for a site that still lacks its final model."""
-_NOT_TERMS = {"uid", "name", "namespace", "path", "coordinator_key", "code", "phase", "restarts", "contested", "spec_sha256"}
+"""`Offer.phase` of a job that has succeeded, for a site that still lacks its final model."""
+SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refused", "done"]
+"""What a site tells the hub about a job. ``waiting`` covers its trial too, whatever the outcome. A steward declines, and a policy refuses.
+``done`` means that the job has ended, and that the site needs nothing more.
+"""
+_PROGRESS = {"code", "phase", "restarts", "contested", "pending", "suspended"}
+_NOT_TERMS = {"uid", "name", "namespace", "path", "coordinator_key", "submitted", "spec_sha256", *_PROGRESS}
 """The fields of an `Offer` that locate the job or change while it runs. An approval covers all others."""
 _NOT_SETTINGS = {"run_id", "index", "evaluator", "parameters", "privacy", "dataset", "disclosure", "masking.entrypoint"}
 """The terms of a `Welcome` that differ between runs and slots, or have their own field in an `Offer`."""
@@ -45,6 +60,10 @@ def list_settings(welcome: Welcome) -> dict[str, str]:
         if name not in _NOT_SETTINGS:
             flat |= {f"{name}.{part}": one for part, one in value.items()} if isinstance(value, dict) else {name: value}
     return {name: json.dumps(value, sort_keys=True) for name, value in flat.items() if value is not None and name not in _NOT_SETTINGS}
+
+
+_SiteName = Annotated[str, Field(max_length=45)]
+_Uid = Annotated[str, Field(max_length=64)]
 
 
 class _Message(BaseModel):
@@ -120,24 +139,24 @@ class CohortTerms(_Message):
 
 
 class ExpectedCode(_Message):
-    """The code that a site must have (`fedcore.sites.same_code`)."""
+    """The installed code that a site must have (`fedcore.sites.same_code`)."""
 
     may_differ: tuple[str, ...] = ()
     """Patterns of the files that are not compared."""
     files: dict[str, str] = {}
     """Checksum of each file, by its path."""
-    pinned: bool = False
-    """Whether the job names these files. Otherwise they are those of most sites, such as ``site``."""
     site: str = Field("", max_length=45)
+    """One of the majority of sites that have these files."""
     reported: str = ""
     """Checksum of the report that the hub has from the site that gets the offer."""
 
-    @classmethod
-    def of(cls, spec: Spec) -> Self:
-        """Return what the job itself says."""
-        code = spec.workers.code
-        files = {name: one for name, one in code.files.items() if not any(fnmatchcase(name, pattern) for pattern in code.may_differ)}
-        return cls(may_differ=code.may_differ, files=files, pinned=bool(code.files))
+
+class OfferedProject(_Message):
+    """The archive of a job's code (`fedcore.shipping.archive`)."""
+
+    sha256: str = Field(pattern="^[0-9a-f]{64}$")
+    requirements: tuple[Annotated[str, Field(max_length=256)], ...] = Field((), max_length=256)
+    """Packages that the code needs. A site never installs them."""
 
 
 class Offer(_Message):
@@ -153,6 +172,19 @@ class Offer(_Message):
     """Public key of the coordinator."""
     indexes: tuple[Annotated[int, Field(ge=0)], ...]
     """The site's worker slots in the job."""
+    title: str = Field("", max_length=200)
+    purpose: str = Field("", max_length=2000)
+    contact: str = Field("", max_length=300)
+    ethics_reference: str = Field("", max_length=200)
+    sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding instead."""
+    validation_sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    metrics: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=256)
+    """Metrics that the organizer asks for, by the names that the task reports."""
+    main_metric: str | None = Field(None, max_length=128)
+    """The one among them that selects the best model or stops the training, if this site has to report it."""
+    project: OfferedProject | None = None
+    """None if the code is built in, or has to be installed at the site."""
     entrypoint: str = Field(max_length=256)
     parameters: dict[str, str] = {}
     dataset: str | None = Field(None, max_length=63)
@@ -182,7 +214,13 @@ class Offer(_Message):
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked and without noise."""
     code: ExpectedCode | None = None
-    """None in an offer that is only checked against a policy."""
+    """None if installed code is not compared."""
+    submitted: float = 0.0
+    """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
+    pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    """Sites that have not reported that they are ready."""
+    suspended: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    """Sites that the organizer excludes."""
     phase: str = ""
     restarts: int = 0
     """How often the run has been resumed or, on a cluster, continued after its end."""
@@ -200,6 +238,16 @@ class Offer(_Message):
         """The fields that an approval covers, as JSON values."""
         return self.model_dump(mode="json", by_alias=True, exclude=_NOT_TERMS)
 
+    @property
+    def partners(self) -> tuple[str, ...]:
+        """Names of all sites that train, including the one that gets the offer."""
+        return self.sites if self.cohort is None else tuple(one.name for one in self.cohort.sites)
+
+    @property
+    def has_baselines(self) -> bool:
+        """Whether the site would compare the global model with one that it trains alone."""
+        return "baselines" in self.settings
+
     def lists(self, site: str, public_key: str) -> bool:
         """Return whether the list of partners gives this site its own key and exactly the offered slots. True if there is no list.
 
@@ -214,8 +262,17 @@ class Offer(_Message):
     @classmethod
     def of(cls, spec: Spec, site: Site | None, **more: Any) -> Self:
         """Return the offer of a job to a site. ``more`` holds the fields that are not in the job's spec."""
-        trains = site is None or min(site.slots) not in range(spec.workers.trainers, spec.workers.replicas)
+        evaluators = range(spec.workers.trainers, spec.workers.replicas)
+        trains, study, main = site is None or min(site.slots) not in evaluators, spec.study or Study(), spec.evaluation.metric
+        own_name = main.removeprefix("test_") if main and evaluators else main
+        noisy = [one.name for one in spec.privacy_plan.metrics] if spec.privacy_plan else []
         return cls(
+            **study.model_dump(exclude={"metrics"}),
+            sites=tuple(one.name for one in spec.workers.sites if min(one.slots) < evaluators.start),
+            validation_sites=tuple(one.name for one in spec.workers.sites if min(one.slots) in evaluators),
+            suspended=tuple(one.name for one in spec.workers.sites if one.suspended),
+            metrics=tuple(dict.fromkeys(filter(None, [own_name, *study.metrics, *noisy]))),
+            main_metric=own_name if trains == (own_name == main) else None,
             indexes=tuple(sorted(index for index in (site.slots if site else ()) if index < spec.workers.replicas)),
             entrypoint=spec.task.worker_entrypoint,
             parameters=spec.task.worker_parameters,
@@ -238,13 +295,17 @@ class Offer(_Message):
 
 
 class SiteReport(_Message):
-    """The report that a site sends with every request for jobs. It contains no data and no details of the site's policy."""
+    """The report that a site sends with every request for jobs. Only a steward's note can contain free text."""
 
     version: str = Field("", max_length=64)
     """Version of FedCore at the site."""
-    refused: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=MAX_REASON_CHARS)]] = Field({}, max_length=1000)
-    """Why the site declines a job, keyed by the job's UID."""
-    code: dict[Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=1000)
+    states: dict[_Uid, SiteState] = Field({}, max_length=MAX_JOBS)
+    """The state of each offered job that the site has seen, by the job's UID."""
+    notes: dict[_Uid, Annotated[str, Field(max_length=MAX_NOTE_CHARS)]] = Field({}, max_length=MAX_JOBS)
+    """Which of the requested metrics will not leave the site, and what its steward has chosen to tell the organizer."""
+    refused: dict[_Uid, Annotated[str, Field(max_length=MAX_REASON_CHARS)]] = Field({}, max_length=MAX_JOBS)
+    """Why the site does not take part in a job for the moment."""
+    code: dict[_Uid, Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=MAX_JOBS)
     """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
 
 
@@ -277,6 +338,24 @@ def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Of
         for key in (offer.coordinator_key, *(site.public_key for site in (offer.cohort.sites if offer.cohort else ()) if site.public_key)):
             read_public(key)
     return offers
+
+
+def sign_results(coordinator: Challenger, token: str, archive: bytes) -> dict[str, Any]:
+    """Return the result of ``fedcore.results``. ``archive`` comes from `fedcore.shipping.archive.pack_files`."""
+    return {"archive": archive, "signature": coordinator.sign(_results_statement(token, archive))}
+
+
+def read_results(coordinator_key: str, token: str, answer: object) -> bytes:
+    """Return the archive in the result of ``fedcore.results``. Raise ValueError unless it is signed with this key."""
+    match answer:
+        case {"archive": bytes(archive), "signature": str(text)} if is_signed(coordinator_key, text, _results_statement(token, archive)):
+            return archive
+        case _:
+            raise ValueError("the results are not signed with the coordinator's key")
+
+
+def _results_statement(token: str, archive: bytes) -> bytes:
+    return f"fedcore results\n{token}\n{hashlib.sha256(archive).hexdigest()}".encode()
 
 
 def _statement(token: str, jobs: str) -> bytes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import permutations
@@ -53,7 +54,7 @@ _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 def _refuse_moved(given: Any, moved: Mapping[str, str]) -> Any:
     """Raise ValueError with advice if a part of the policy has fields that now belong to a dataset."""
     if isinstance(given, dict) and (found := [f"{name} with {new}" for name, new in moved.items() if name in given]):
-        raise ValueError(f"these rules now belong under datasets.NAME: replace {'; '.join(found)}. See docs/sites.md, Datasets")
+        raise ValueError(f"these rules now belong under datasets.NAME: replace {'; '.join(found)}. See docs/site-policy.md, Datasets")
     return given
 
 
@@ -148,6 +149,8 @@ class ApprovedTerms(Model):
     """Number of the site's workers, which share the privacy budget."""
     replicas: int = Field(ge=1)
     settings: dict[str, str]
+    from_hub: bool = False
+    """Whether ``codeSha256`` is the digest of an archive, which ``fedcore unpack`` verifies before each start of a worker."""
 
     def check(self, welcome: Welcome) -> list[str]:
         """Return how the terms that a coordinator announces differ from these."""
@@ -186,21 +189,21 @@ class RelaySettings(Model):
 
 
 class JobRule(Model):
-    """Permissions for the jobs that match a name."""
+    """Ceilings for the jobs that match a name. With an entrypoint, it also allows installed code, and may approve automatically."""
 
     name: str = Field(min_length=1)
     """Name of the job; ``*`` matches any characters."""
     approval: Literal["none", "once", "each"] = "once"
     """When a job needs manual approval: never, once, or again after each start of ``fedcore site run``."""
-    entrypoint: str = Field(min_length=1)
-    """Function that creates the task, as ``module:function``. It must be installed at the site."""
+    entrypoint: str = ""
+    """Function that creates the task, as ``module:function``. If unset, jobs may have parameters and methods that are not listed."""
     code_sha256: str | None = Field(None, pattern="^[0-9a-f]{64}$")
     """Checksum of the project's files, as printed by ``fedcore site check``. If unset, the approved checksum is enforced."""
     parameters: dict[str, str | tuple[str, ...]] = Field({})
     """Allowed values of the job's parameters: a single value, a list, or ``any``. Unlisted parameters are rejected, and only those
     with ``any`` may be left out.
     """
-    limits: WorkLimits
+    limits: WorkLimits = WorkLimits(epochs=sys.float_info.max, rounds=2**53)
     """Work that a job may request."""
     methods: dict[str, MethodLimits] = Field({})
     """Methods of the task that a strategy may call, with their limits. ``train`` and the methods of built-in analyses are always
@@ -233,6 +236,14 @@ class JobRule(Model):
     @classmethod
     def _has_no_dataset_rules(cls, given: Any) -> Any:
         return _refuse_moved(given, {"data": "path and minSamples", "statistics": "columns and person", "privacy": "privacy"})
+
+    @model_validator(mode="after")
+    def _is_specific(self) -> Self:
+        if self.approval == "none" and not self.entrypoint:
+            raise ValueError("approval: none needs an entrypoint")
+        if self.entrypoint and "limits" not in self.model_fields_set:
+            raise ValueError("a rule with an entrypoint needs limits")
+        return self
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
         """Return the policy violations in the job's parameters. Leaving one out would give it the task's default value."""
@@ -325,7 +336,7 @@ def _check_relay(offer: Offer) -> list[str]:
 
 
 class Reveal(Model):
-    """What workers may reveal besides weights."""
+    """What workers may reveal besides weights. Unless the policy sets ``metrics`` or ``comparison``, a steward chooses for each job."""
 
     metrics: tuple[str, ...] = ()
     """Names of metrics that may leave the site; ``loss`` includes the training loss. A pooled metric leaves as its counts or sums."""
@@ -403,14 +414,20 @@ class Grant:
 
 
 class SitePolicy(Model):
-    """The policy file. Anything that it does not allow explicitly is refused."""
+    """The policy file. Within its limits, a data steward decides on each job."""
 
     hubs: tuple[HubAddress, ...] = ()
     """Organizers whose jobs ``fedcore site run`` considers. If unset, ``--hub`` and ``--hub-key`` are used."""
     datasets: dict[Annotated[str, Field(max_length=63, pattern=DATASET_NAME)], SiteDataset] = Field({})
     """The site's data, by the names that jobs use. If there is none, tasks find their data themselves, and the default rules apply."""
     jobs: tuple[JobRule, ...] = ()
-    """Jobs in which the site participates. The first entry that matches a job's name applies."""
+    """Ceilings and automatic approvals. The first entry that matches a job's name applies."""
+    code_reviewers: tuple[Annotated[str, Field(min_length=1, max_length=200)], ...] = ()
+    """Names of the people who may approve code from a hub. If there are none, such code is refused."""
+    launcher: tuple[Annotated[str, Field(min_length=1)], ...] = ()
+    """Command that is put before that of each worker and trial, such as ``[apptainer, exec, fedcore.sif]``."""
+    max_jobs: int | None = Field(None, ge=1)
+    """Maximum number of jobs that run at once. If unset, there is no limit."""
     reveal: Reveal = Reveal()
     """What workers may reveal besides weights."""
     audit: Path | None = None
@@ -478,7 +495,7 @@ class SitePolicy(Model):
         if wanted is None and len(allowed) > 1:
             raise ValueError(f"it names no dataset (task.dataset), and the site has several: {', '.join(allowed)}")
         if (name := wanted or next(iter(allowed))) not in allowed:
-            advice = "add it under datasets, or join with --data"
+            advice = "add it with fedcore site add-dataset"
             raise ValueError(
                 f"it asks for the dataset {name}" + (f", but may use only {', '.join(allowed)}" if self.datasets else f"; {advice}")
             )
@@ -487,6 +504,16 @@ class SitePolicy(Model):
     def rule(self, job: str) -> JobRule | None:
         """Return the entry for a job, or None if there is none."""
         return next((rule for rule in self.jobs if fnmatchcase(job, rule.name)), None)
+
+    def rule_for(self, offer: Offer) -> JobRule:
+        """Return the entry for an offer. Whatever the policy leaves to the steward is filled in from the offer."""
+        rule = self.rule(offer.name) or JobRule(name=offer.name)
+        if rule.entrypoint:
+            return rule
+        # The size of a method's replies is unknown until it is called, and a built-in analysis may need more than the default.
+        methods = {name: MethodLimits(reply_bytes=2**53) for name in offer.methods if name != "train"}
+        parameters = dict.fromkeys(offer.parameters, "any") | rule.parameters
+        return rule.model_copy(update={"entrypoint": offer.entrypoint, "parameters": parameters, "methods": methods | rule.methods})
 
 
 def read_policy(path: Path) -> SitePolicy:

@@ -1,7 +1,7 @@
-"""Check that all sites of a job run the same code (docs/sites.md, "The same code at every site").
+"""Check that all sites of a job have installed the same code. Code from the hub needs no such check.
 
-Each site reports checksums of its task's Python files to the hub. The hub answers with those that the job pins, or else with those that
-most sites have, and the site trains only if its own are equal. This finds mistakes; it does not stop a site that lies.
+Each site reports checksums of its task's Python files to the hub. The hub answers with those that most sites have, and the site
+trains only if its own are equal. This finds mistakes; it does not stop a site that lies.
 """
 
 from __future__ import annotations
@@ -34,9 +34,8 @@ def find_difference(expected: ExpectedCode, code: Mapping[str, str]) -> str | No
     """Return how a site's code differs, an empty string if it does not, or None if the hub has yet to compare it."""
     if "*" in expected.may_differ:
         return ""
-    if not expected.pinned and expected.reported != code_digest(code):
+    if expected.reported != code_digest(code):
         return None
     if expected.files == code:
         return ""
-    others = "the job's" if expected.pinned else f"that of {expected.site}"
-    return printable(f"{DIFFERS} {others}: {describe_changes(expected.files, code)}")[:MAX_REASON_CHARS]
+    return printable(f"{DIFFERS} that of {expected.site}: {describe_changes(expected.files, code)}")[:MAX_REASON_CHARS]

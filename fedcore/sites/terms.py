@@ -16,10 +16,14 @@ _UNPROTECTED = (
 )
 
 
-def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None) -> list[tuple[str, str]]:
-    """Return the lines of an approval as (label, text). The text comes partly from the hub. A refused job has no ``grant``."""
+def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None, *, decided: bool = False) -> list[tuple[str, str]]:
+    """Return the lines of an approval as (label, text). The text comes partly from the hub. A refused job has no ``grant``.
+
+    With ``decided``, the policy already includes what the steward has chosen to share.
+    """
     evaluates, evaluations = offer.evaluate_only, f"up to {offer.rounds + 1} evaluations"
     lines = {
+        "sites": None if offer.cohort else ", ".join(offer.sites),
         "parameters": ", ".join(f"{name}={'; '.join(value.splitlines())}" for name, value in offer.parameters.items()) or "none",
         **({"dataset": offer.dataset} if grant is None else _describe_data(grant)),
         "work": ("evaluation only" if evaluates else f"{offer.rounds} rounds, up to {offer.epochs:g} epochs in each") + f"; {evaluations}",
@@ -31,7 +35,7 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None)
         "methods": ", ".join(offer.methods),
         "settings": ", ".join(f"{name}={value}" for name, value in offer.settings.items()),
         "visibility": "this site's metrics" if evaluates else "only the sum" if offer.masked else "each update",
-        "also sent": policy and _describe_reveal(policy.reveal, offer),
+        "also sent": policy and _describe_reveal(policy.reveal, offer, grant, decided=decided),
         "privacy": _describe_privacy(offer.privacy),
         "protection": _PROTECTED if grant is not None and grant.disclosure.level == "noisy" else _UNPROTECTED,
         "warning": grant and grant.disclosure.warning,
@@ -61,10 +65,14 @@ def _describe_unequal_work(offer: Offer) -> str | None:
     return f"partners may be told to train only {offer.cohort.min_epochs:g} epochs, and their updates then hardly hide this site's"
 
 
-def _describe_reveal(reveal: Reveal, offer: Offer) -> str:
+def _describe_reveal(reveal: Reveal, offer: Offer, grant: Grant | None, *, decided: bool) -> str:
     form = "only as sums" if offer.masked else "as this site's own values"
-    metrics = f"the metrics {', '.join(reveal.metrics)}, {form}" if reveal.metrics else "no metrics"
-    comparison = "; this site's own comparison with training alone" if reveal.comparison and "baselines" in offer.settings else ""
+    is_choice = not decided and "metrics" not in reveal.model_fields_set
+    names = () if grant is not None and not grant.disclosure.has_metrics else offer.metrics if is_choice else reveal.metrics
+    metrics = f"the metrics {', '.join(names)}, {form}{', unless you withhold them' if is_choice else ''}" if names else "no metrics"
+    if offer.main_metric not in {None, *names}:
+        metrics += f" (the job needs {offer.main_metric}, which will not leave this site)"
+    comparison = "; this site's own comparison with training alone" if reveal.comparison and offer.has_baselines else ""
     return f"this site's sample counts, timing and failures; {metrics}{comparison}"
 
 

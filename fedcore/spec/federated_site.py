@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from fedcore.spec.models import Site
 
 SITE_KIND = "FederatedSite"
+MAX_NOTES = 50
 
 
 class SiteSpec(Model):
@@ -46,6 +47,15 @@ class RefusedJob(StatusModel):
     """The reason given by the site."""
 
 
+class SiteNote(StatusModel):
+    """What a site tells the organizer about a job."""
+
+    job: ObjectName
+    """Name of the job."""
+    note: Annotated[str, Field(max_length=2000)]
+    """Which metrics the site will not share, and what its steward has written."""
+
+
 class SiteStatus(StatusModel):
     """The site's last report to the hub."""
 
@@ -57,6 +67,8 @@ class SiteStatus(StatusModel):
     """Unfinished jobs that include the site, except those that it refuses."""
     refused: tuple[RefusedJob, ...] = Field((), max_length=1000)
     """Jobs that the site refuses."""
+    notes: tuple[SiteNote, ...] = Field((), max_length=MAX_NOTES)
+    """The site's notes on its jobs."""
 
 
 class FederatedSite(Model):

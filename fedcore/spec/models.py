@@ -222,7 +222,7 @@ class TaskSpec(Model):
     unset, a worker initializes the model.
     """
     initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
-    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore site invite`` fills it in."""
+    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore submit`` fills it in."""
     dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
     """Name of the dataset in each site's policy. It can be left out if a site has only one, or its rule for the job names one."""
     disclosure: Literal["aggregate", "detailed"] | None = None
@@ -277,6 +277,21 @@ class StrategySpec(Model):
     """Time limit of the strategy's work in one round, after which the job fails with StrategyFailed."""
 
 
+class Study(Model):
+    """What the sites' data stewards are told about a job. Their approvals cover it."""
+
+    title: str = Field("", max_length=200)
+    """Title of the request. If empty, the job's name."""
+    purpose: str = Field("", max_length=2000)
+    """Why the data is needed, in plain language."""
+    contact: str = Field("", max_length=300)
+    """Who asks, and how to reach them."""
+    ethics_reference: str = Field("", max_length=200)
+    """Reference of the ethics approval."""
+    metrics: tuple[Name, ...] = Field(("loss", "accuracy", "roc_auc"), max_length=64, strict=False)
+    """Metrics that the sites are asked to share if the task reports them, in addition to ``evaluation.metric``."""
+
+
 class ProjectSpec(Model):
     """A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it."""
 
@@ -291,6 +306,8 @@ class ProjectSpec(Model):
         Annotated[str, Field(max_length=256, json_schema_extra={"pattern": REQUIREMENT}), AfterValidator(_requirement)], ...
     ] = Field((), max_length=256, strict=False)
     """Packages that the project needs, such as ``scikit-learn>=1.5``. Those that the image lacks come from the administrator's index."""
+    for_sites: bool | None = None
+    """Offer the archive to the job's sites, because it has the task's code. Otherwise they never get it."""
 
 
 class DataEntry(Model):
@@ -382,12 +399,8 @@ def _shared(sites: Sequence[Site]) -> list[str]:
 
 
 class SiteCode(Model):
-    """The code that sites must have. A site whose code differs does not train until it matches."""
+    """How the code that sites have installed is compared. A site whose code differs from that of most does not train."""
 
-    files: dict[Annotated[str, Field(max_length=128)], Annotated[str, Field(max_length=16, pattern="^[0-9a-f]{16}$")]] = Field(
-        {}, max_length=201
-    )
-    """Checksums of the task's Python files, as written by ``fedcore site invite``. If empty, the code that most sites have counts."""
     may_differ: tuple[Annotated[str, Field(min_length=1, max_length=128)], ...] = Field((), max_length=64, strict=False)
     """Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so ``["*"]`` allows any code."""
 
@@ -469,6 +482,11 @@ class Workers(Model):
         """Return the maximum number of samples for the worker in this slot, or None if there is no limit."""
         limits = (site.max_samples for site in self.sites if index in site.slots)
         return next(limits, None) or self.max_samples
+
+    @property
+    def site_names(self) -> dict[str, str]:
+        """The `display_name` of each worker that belongs to a site, by the worker's own name."""
+        return {f"worker-{index}": self.display_name(index, None) for index in sorted(self.site_slots) if index < self.replicas}
 
     def display_name(self, index: int, worker: str | None) -> str:
         """Return the name of a slot in reports: that of its site, with the index if the site has several, or that of its worker."""
@@ -975,6 +993,8 @@ class Spec(Model):
     """The code that the workers run."""
     strategy: StrategySpec | None = None
     """Your own server-side algorithm. If it is set, ``rounds`` is an upper limit. If unset, ``aggregation`` applies."""
+    study: Study | None = None
+    """What the sites' data stewards are told about the job. It can change at any time; each site then has to approve the job again."""
     project: ProjectSpec | None = None
     """A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it."""
     rounds: int = Field(ge=1, le=100_000, json_schema_extra=rules(rule("self >= oldSelf", "rounds can only be increased")))

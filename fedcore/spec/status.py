@@ -221,6 +221,17 @@ class MissingWorkers(StatusModel):
     """Why they are missing."""
 
 
+class SiteMessage(StatusModel):
+    """What a site has last said about the job."""
+
+    site: Word
+    """Name of the site."""
+    reason: Annotated[str, Field(max_length=MISSING_CHARS)] = ""
+    """Why it does not take part at the moment, for example because it has yet to approve."""
+    note: Annotated[str, Field(max_length=MISSING_CHARS)] = ""
+    """The start of its note. Its FederatedSite has all of it."""
+
+
 class ProgressStatus(StatusModel):
     """Progress that the coordinator last reported."""
 
@@ -256,6 +267,8 @@ class ProgressStatus(StatusModel):
     """The three slowest workers."""
     missing: tuple[MissingWorkers, ...] = Field((), max_length=16)
     """Who the job is waiting for."""
+    site_reports: tuple[SiteMessage, ...] = Field((), max_length=32)
+    """What the sites have said."""
     observed_time: Time | None = None
     """Time of the report."""
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.entrypoint import Entrypoint
     from fedcore.tasks.task import DatasetRules
 
-_ANALYSES = ("fedcore.models.", "fedcore.models:", "fedcore.tasks.statistics:")
+ANALYSES = ("fedcore.models.", "fedcore.models:", "fedcore.tasks.statistics:")
 """The modules that a site imports before it has approved a job. An analysis that is reached in another way checks its level itself."""
 _DESCRIBE = "_fedcore_disclosure"
 
@@ -34,6 +34,8 @@ class Disclosure:
     """What leaves the site regardless of its thresholds."""
     needs_masks: bool = False
     """Whether a job with three or more workers must use secure aggregation."""
+    has_metrics: bool = True
+    """False for an analysis that never evaluates a model."""
 
     @property
     def is_built_in(self) -> bool:
@@ -69,6 +71,13 @@ def discloses(describe: Callable[[Mapping[str, str]], Disclosure]) -> Callable[[
     return decorate
 
 
+def is_built_in(entrypoint: str) -> bool:
+    """Return whether an entrypoint is one of FedCore's own analyses, and can be imported."""
+    with suppress(EntrypointError):
+        return entrypoint.startswith(ANALYSES) and hasattr(load_entrypoint(entrypoint), _DESCRIBE)
+    return False
+
+
 def find_disclosure(
     entrypoint: str, parameters: Mapping[str, str], methods: Iterable[str], declared: Level | None, *, private: bool
 ) -> Disclosure:
@@ -79,10 +88,9 @@ def find_disclosure(
     InvalidParameterError
         A built-in analysis does not accept the parameters.
     """
-    with suppress(EntrypointError):  # reported when the task is created
-        if entrypoint.startswith(_ANALYSES) and (describe := getattr(load_entrypoint(entrypoint), _DESCRIBE, None)):
-            own: Disclosure = describe(parameters)
-            return replace(own, level=declared) if declared and exceeds(declared, own.level) else own
+    if is_built_in(entrypoint):
+        own: Disclosure = getattr(load_entrypoint(entrypoint), _DESCRIBE)(parameters)
+        return replace(own, level=declared) if declared and exceeds(declared, own.level) else own
     return Disclosure(declared_level(declared, methods, private=private))
 
 

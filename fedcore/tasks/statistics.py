@@ -56,7 +56,7 @@ class Statistics:
 
 
 def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
-    return Disclosure("aggregate", tuple(read_question(parameters)), needs_masks=True)
+    return Disclosure("aggregate", tuple(read_question(parameters)), needs_masks=True, has_metrics=False)
 
 
 @discloses(_disclosure)

@@ -80,7 +80,7 @@ def _try(options: WorkerOptions, welcome: Welcome, initial_weights: str | None, 
     else:
         file = WeightsFile(bytearray(Path(initial_weights).read_bytes()))
     _check_initial(file)
-    _train_briefly(runner, welcome, epochs, file)
+    train_briefly(runner, welcome, epochs, file)
     return file
 
 
@@ -96,10 +96,10 @@ def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str
         sys.exit(f"error: the strategy has failed: {explain(error, order)}")
     if step.notes.done is None:
         request = RequestFile.read(step.version)
-        _train_briefly(runner, welcome, epochs, step.version if request is None else request.blank_reply(), request)
+        train_briefly(runner, welcome, epochs, step.version if request is None else request.blank_reply(), request)
 
 
-def _train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: WeightsFile, request: RequestFile | None = None) -> None:
+def train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: WeightsFile, request: RequestFile | None = None) -> None:
     """Train one batch, or one epoch if the task has only whole ones. Such a task refuses the job's ``epochs`` if they have a fraction."""
     amount, unit = (epochs if epochs % 1 else 1.0, "epoch") if runner.abilities.whole_epochs else (_ONE_BATCH, "batch")
     order = TaskOrder(

@@ -35,7 +35,8 @@ def test_options_show_no_python_types(app):
     ("app", "words", "titles"),
     [
         pytest.param(fedcore, (), ["Train", "Inspect", "Several organizations", "Advanced"], id="fedcore"),
-        pytest.param(fedcore, ("site",), ["Organize a job", "Take part in a job", "Advanced"], id="fedcore site"),
+        pytest.param(fedcore, ("hub",), ["Set up a hub", "Sites", "Jobs"], id="fedcore hub"),
+        pytest.param(fedcore, ("site",), ["Set up a site", "Decide without the console", "Advanced"], id="fedcore site"),
         pytest.param(fedjob, (), ["Train", "Inspect", "Several organizations"], id="fedjob"),
     ],
 )

@@ -14,6 +14,7 @@ from fedcore.protocol.auth.keys import Challenger
 from fedcore.sites.offers import Offer
 from fedcore.sites.policy import read_policy
 from fedcore.spec.loading import load_job
+from fedcore.tables import read_table
 from support.limits import HANG_SECONDS
 
 KEY = Challenger("a key for this test, and for no other").public
@@ -180,3 +181,48 @@ def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(si
     rules = read_policy(tmp_path / "site.yaml")
     with pytest.raises(ValueError, match="would count more than once"):
         rules.admit_offer(rules.jobs[0], offer.model_copy(update={"indexes": (0, 1)}))
+
+
+def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_path):
+    (tmp_path / "stays.csv").write_text("1;63,5;-9\n2;44,0;200\n")
+    table = [
+        "stays",
+        "stays.csv",
+        *(f"--format={one}" for one in ("columns=[id, age, no]", "separator=;", "decimal=,", "missingIn={no: [-9]}")),
+    ]
+    for words, message in [
+        (["stays"], "needs a path"),
+        (["stays", "other.csv"], "does not exist"),
+        ([*table, "--person", "patient"], "no column patient; its columns: id, age, no"),
+        ([*table, "--format", "colour=red"], "colour"),
+        ([*table, "--allow", "all"], "allow: Input should be"),
+    ]:
+        code, said = site("add-dataset", *words)
+        assert (code, message in said) == (2, True), said
+        assert ((tmp_path / "site.yaml").read_text(), list(tmp_path.glob("*.format.yaml"))) == (POLICY, [])
+    assert site("add-dataset", *table, "--person", "id", "--epsilon", "3")[0] == site("add-dataset", "stays", "--min-count", "20")[0] == 0
+    assert read_table(tmp_path / "stays.csv").rows() == [(1, 63.5, None), (2, 44.0, 200)]
+    dataset = read_policy(tmp_path / "site.yaml").datasets["stays"]
+    assert (dataset.person, dataset.min_count, dataset.privacy.epsilon, dataset.privacy.unit) == ("id", 20, 3, "patient")
+    assert "the same data must have one set of rules" in site("add-dataset", "again", "stays.csv")[1], "or it would lose its budget"
+    assert (tmp_path / "site.yaml.old").read_text() == POLICY
+
+
+def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
+    assert "no sandbox" in site("allow-code", "Head of IT")[1]
+    assert (site("allow-code")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (2, ("Head of IT",))
+    assert (site("allow-code", "--off")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (0, ())
+
+
+@pytest.mark.parametrize("name", ["study", "another-study"])
+def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(site, tmp_path, name):
+    job = yaml.safe_load(JOB) | {"metadata": {"name": name}}
+    if name != "study":  # no rule names it
+        job["spec"]["task"] = {"entrypoint": "fedcore.models.regression:task", "parameters": {"model": "linear", "formula": "a ~ b"}}
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    for export in "old", "new":
+        (tmp_path / export).mkdir()
+    assert site("add-dataset", "scans", "old")[0] == site("check", "job.yaml")[0] == 0
+    assert site("add-dataset", "scans", "--epsilon", "3")[0] == site("add-dataset", "scans", "new")[0] == 0
+    assert "only noisy is allowed" in site("check", "job.yaml")[1]
+    assert "set privacy.unit" in site("add-dataset", "scans", "--person", "id")[1], "what was spent on records says nothing about people"

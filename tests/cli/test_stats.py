@@ -92,7 +92,7 @@ def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_rel
 
     coordinator = job("study")
     until(ReleaseLog(tmp_path / "site-0/site/releases/stays").pending)
-    until((tmp_path / "site-0/site/jobs.json").exists)
+    until((tmp_path / "site-0/site/private/jobs.json").exists)
     assert "see fedcore site release" in fedcore("site", "jobs", "--state-dir", "site-0/site").output
     assert not coordinator.events("round_closed")
     approved = fedcore("site", "release", "--state-dir", "site-0/site", "--yes")

@@ -137,3 +137,18 @@ def test_thinned_keeps_the_last_point():
     assert list(thinned(range(10), 4)) == [0, 3, 6, 9]
     assert list(thinned(range(3), 4)) == [0, 1, 2]
     assert list(thinned([], 4)) == []
+
+
+def test_sites_are_named_with_what_they_wait_for_and_what_they_say(engine):
+    page = LivePage(engine, "demo", Path("runs/demo"))
+    feed(page, 0, "run_started", rounds=4, workers=3, required=2, sites={"worker-0": "riverside", "worker-1": "hill"})
+    feed(page, 1, "site_reported", site="riverside", reason="it is waiting for approval", note="after the holidays")
+    shown = page.content(START, 0.0)
+    assert [row[0] for row in shown["workers"]] == ["riverside", "hill", "worker-2"]
+    assert shown["problems"] == [
+        "riverside is missing: it is waiting for approval",
+        "hill is missing: it has not connected yet",
+        'riverside says: "after the holidays"',
+    ]
+    feed(page, 2, "site_reported", site="riverside", reason="")
+    assert len(page.content(START, 0.0)["problems"]) == 1

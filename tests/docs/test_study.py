@@ -1,104 +1,86 @@
-"""Three sites with TLS, from nothing to a model, by the commands of docs/sites.md. Only the address and the site's name are replaced."""
+"""Follow docs/sites.md word for word: three sites, TLS, secure aggregation, and approvals in Chromium.
+
+With ``HEART=FOLDER``, the sites are Cleveland, Hungary and Long Beach of the UCI heart disease data, as for ``python -m bench heart``.
+"""
 
 import json
 import os
 import re
-import shlex
-import shutil
-import subprocess
-import sys
-import sysconfig
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from fedcore.local.ports import reserve
-from support.coordinator import FEDCORE, until
-from support.limits import HANG_SECONDS
-from tests.cluster.places import REPOSITORY
-from tests.docs.pages import Page
+from tests.docs.study import SITES, TutorialStudy, commands
 from tests.e2e.figures import record_figure
 
-SITES = ("hospital-a", "hospital-b", "hospital-c")
+JOBS = ("statistics", "regression", "network")
+NUMBERS = ["age", "trestbps", "chol", "thalach", "oldpeak"]
 
 
-def steps():
-    """Return the commands of each step of the section, by its heading."""
-    section = (REPOSITORY / "docs/sites.md").read_text().partition("\n## Set up a study\n")[2].partition("\n## ")[0]
-    parts = [part.partition("\n") for part in section.split("\n### ")]
-    found = {heading: [line for block in Page("", text).blocks for line in block.text.splitlines()] for heading, _, text in parts}
-    return {heading: lines for heading, lines in found.items() if lines}
+def test_the_setup_takes_at_most_three_commands_for_each_party_and_a_job_takes_one():
+    steps = ("The organizer invites", "The organizer starts", "Each site", "The organizer asks", "Tables in other formats")
+    assert [len(commands(step)) for step in steps] == [1, 1, 3, len(JOBS), 1]
+    assert len(commands("")) == 9
+    assert not any(re.search("[;&|`$]", line) for line in commands(""))
 
 
-def test_each_party_needs_three_commands():
-    parties = ("The organizer", "Each site")
-    lines = {party: [line for heading, own in steps().items() if heading.startswith(party) for line in own] for party in parties}
-    assert [len(own) for own in lines.values()] == [3, 3]
-    assert sum(map(len, steps().values())) == 6
-    assert not any(re.search("[;&|`$]", line) for own in lines.values() for line in own)
+def pooled_rows(study):
+    import pandas as pd
+
+    names = re.search(r"columns=\[(.*?)\]", *commands("Tables in other formats"))[1].split(", ")
+    raw = {"names": names, "sep": "[, ]+", "engine": "python", "na_values": ["?", -9]} if study.heart else {}
+    rows = pd.concat([pd.read_csv(study.table(site), **raw) for site in SITES], ignore_index=True)
+    return rows.assign(chol=rows.chol.where(rows.chol > 0), painless=(rows.cp == 4).astype(int), ill=(rows.num > 0).astype(int))
+
+
+def run_directory(study, kind):
+    (found,) = study.folder.glob(f"organizer/hub/jobs/*-heart-{kind}")
+    return found
+
+
+def results(study, kind, name):
+    """Return a result table as the organizer and each site have it."""
+    import pandas as pd
+
+    folders = [run_directory(study, kind), *(study.job_folder(site, kind) for site in SITES)]
+    return [pd.read_csv(folder / "results" / name, index_col=0) for folder in folders]
 
 
 @pytest.mark.long
-def test_the_commands_lead_to_a_model_once_all_sites_have_the_same_code(tmp_path):
-    invite, join, serve, approve = steps().values()
-    organizer, started, typed = tmp_path / "organizer", [], dict.fromkeys(("organizer", *SITES), 0)
-    reserved = reserve(0, 0)
+@pytest.mark.timeout(1800)
+def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
+    from statsmodels.formula.api import logit
 
-    def packages(party):
-        return sysconfig.get_path("purelib", "venv", {"base": str(tmp_path / f"{party}-python")})
+    with TutorialStudy(tmp_path, Path(os.environ["HEART"]) if os.environ.get("HEART") else None) as study:
+        study.set_up()
+        assert study.typed == {"organizer": 2, **dict.fromkeys(SITES, 3)}
+        requests = {kind: study.complete(kind, study.submit(kind)) for kind in JOBS}
+        assert study.typed == {"organizer": 2 + len(JOBS), **dict.fromkeys(SITES, 3)}
+        assert study.approvals == dict.fromkeys(SITES, len(JOBS))
+        for kind in JOBS:
+            rounds = json.loads((run_directory(study, kind) / "summary.json").read_text())["rounds_completed"]
+            for site in SITES:
+                receipt = study.open_receipt(site, kind)
+                assert "through https://localhost" in receipt
+                assert "Approved by Data Steward" in receipt
+                assert f"{rounds} masked answers in {rounds} rounds" in receipt
+                assert f"{', '.join(other for other in SITES if other != site)} ({rounds} rounds)" in receipt
+                assert ("Quality measures, masked: accuracy, loss." in receipt) == ("pay off?" in receipt) == (kind == "network")
+                assert study.tab.printed_pages() == 1
+            assert study.tab.problems() == []
+            assert f"heart-{kind}" in study.tab.follow("Open the full report")
 
-    def start(party, line):
-        folder = tmp_path / party
-        typed[party] += 1
-        line = line.replace("fl.example.org:8470", f"localhost:{reserved.port}")
-        program, *words = shlex.split(line if party == "organizer" else line.replace(SITES[0], party))
-        own = {"PIP_PREFIX": str(tmp_path / f"{party}-python"), "PYTHONPATH": packages(party)}  # each party has its own machine
-        environment = {**os.environ, **own, "FEDCORE_METRICS_PORT": "0"}
-        command = [*{"pip": [sys.executable, "-m", "pip"], "fedcore": [FEDCORE]}[program], *words]
-        with (tmp_path / f"{party}.log").open("a") as log, (tmp_path / "yes").open() as answers:
-            started.append(subprocess.Popen(command, cwd=folder, env=environment, stdin=answers, stdout=log, stderr=log))
-        return started[-1]
-
-    def said(party):
-        return (tmp_path / f"{party}.log").read_text()
-
-    (tmp_path / "yes").write_text("y\n")
-    organizer.mkdir()
-    try:
-        for line in invite:
-            assert start("organizer", line).wait() == 0, said("organizer")
-        for site in SITES:
-            shutil.copytree(organizer / "study", tmp_path / site / "study")
-            shutil.copy(organizer / "study.invitation", tmp_path / site)
-            for line in join:
-                assert start(site, line).wait() == 0, said(site)
-            assert "cannot take part" not in said(site)
-            shutil.copy(tmp_path / site / f"{site}.reply", organizer)
-        odd = Path(packages("hospital-c"), "task.py")
-        right = odd.read_text()
-        odd.write_text(f"{right}\nLEARNING_RATE = 10\n")
-        hub = start("organizer", *serve)
-        for site in SITES:
-            start(site, *approve)
-
-        told = "its code differs from the job's: task.py changed"
-        until(lambda: told in said("hospital-c") and told in said("organizer"))
-        until(lambda: all("worker_started" in said(site) for site in SITES[:2]))
-        assert "worker_started" not in said("hospital-c")
-        odd.write_text(right)
-
-        assert hub.wait(timeout=HANG_SECONDS) == 0, said("organizer")
-        until(lambda: all(list(tmp_path.glob(f"{site}/site/*/report.json")) for site in SITES))
-    finally:
-        reserved.release()
-        for process in started:
-            process.terminate()
-        for process in started:
-            process.wait()
-    model = (organizer / "hub/run/model.safetensors").read_bytes()
-    assert [path.read_bytes() for path in tmp_path.glob("*/site/*/model.safetensors")] == [model] * 3
-    assert [json.loads(path.read_text())["rounds"] for path in tmp_path.glob("*/site/*/report.json")] == [5] * 3
-    assert "certificate_loaded" in said("organizer")
-    assert len({re.search(r"fingerprint  ((?:\w{4} ){10})", said(site))[1] for site in SITES}) == 1
-    assert set(typed.values()) == {3}
-    record_figure("commands of the organizer and of each site", max(typed.values()), "in docs/sites.md")
+    assert len({re.search(r"Fingerprint\s+(.*)", text)[1] for text in requests["statistics"].values()}) == 1
+    assert not any("Fingerprint" in text for kind in JOBS[1:] for text in requests[kind].values())
+    rows = pooled_rows(study)
+    for table in results(study, "statistics", "statistics.csv"):
+        expected = np.transpose([rows[NUMBERS].count(), rows[NUMBERS].mean(), rows[NUMBERS].std(ddof=0)])
+        np.testing.assert_allclose(table.loc[NUMBERS, ["values", "mean", "deviation"]], expected, rtol=1e-9)
+    fit = logit("ill ~ age + sex + painless + oldpeak", rows).fit(disp=False, tol=1e-12)
+    found = [table[["coefficient", "std_error"]] for table in results(study, "regression", "coefficients.csv")]
+    error = np.abs(np.array(found) / np.transpose([fit.params, fit.bse]) - 1).max()
+    assert error < 1e-6
+    model = (run_directory(study, "network") / "model.safetensors").read_bytes()
+    assert [(study.job_folder(site, "network") / "model.safetensors").read_bytes() for site in SITES] == [model] * 3
+    record_figure(f"agreement of the regression with statsmodels on {fit.nobs} pooled rows", -np.log10(max(error, 1e-16)), "digits")

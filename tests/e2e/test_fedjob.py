@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore.protocol.auth.keys import coordinator_key, public_text
+from fedcore.sites.invitation import Invitation, Reply
 from fedcore.spec.crd import definition_yaml
 from support.fedjob_objects import pod, running
 from tests.cluster.commands import wait_until
@@ -272,7 +274,19 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
         environment = dict(fedjob.cluster.environment())
         return subprocess.run(program, env=environment, capture_output=True, text=True, timeout=180, check=True).stdout.splitlines()
 
-    assert [line.split("\t")[0] for line in completed("")] == ["submit", "resume", "watch", "open", "why", "logs", "report", "sites", ":4"]
+    assert [line.split("\t")[0] for line in completed("")] == [
+        "submit",
+        "resume",
+        "watch",
+        "open",
+        "why",
+        "logs",
+        "report",
+        "invite",
+        "admit",
+        "sites",
+        ":4",
+    ]
     assert completed("why", "-n", namespace, "mn") == ["mnist", ":4"]
     assert completed("why", "-n", namespace[:-1]) == [namespace, ":4"]
     assert completed("why", "--context", "fedcore-t") == ["fedcore-test", ":4"]
@@ -322,3 +336,24 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
         ["lab", "suspended", "never", "-", "-"],
         ["hospital", "refuses", "other:", "not", "approved"],
     ]
+
+
+def test_a_reply_cannot_replace_a_key_or_lift_a_suspension_unnoticed(fedjob, tmp_path):
+    hub = {"address": "https://fl.example.org", "hub_key": public_text(coordinator_key("hub")), "certificate_authority": ""}
+    invitation = Invitation(**hub, sites=("north", "south"))
+    (tmp_path / "invitation").write_text(invitation.text())
+    with fedjob.cluster.namespace() as namespace:
+
+        def admit(site, key, *flags, code=2):
+            (tmp_path / "reply").write_text(Reply.to(invitation, site, coordinator_key(key)).text())
+            words = ("admit", str(tmp_path / "reply"), f"--invitation={tmp_path / 'invitation'}", *flags)
+            return fedjob.ended(Fedjob(fedjob.cluster, namespace, fedjob.folder).start(*words), code)[1]
+
+        admit("north", "first", code=0)
+        fedjob.cluster.kubectl("patch", "fs/north", f"--namespace={namespace}", "--type=merge", '--patch={"spec": {"suspended": true}}')
+        assert "does not answer" in admit("west", "second")
+        assert "the same key as north" in admit("south", "first")
+        assert "--replace" in admit("north", "second")
+        admit("north", "second", "--replace", code=0)
+        (site,) = fedjob.cluster.get("fs", f"--namespace={namespace}")["items"]
+    assert site["spec"] == {"publicKey": public_text(coordinator_key("second")), "suspended": True}

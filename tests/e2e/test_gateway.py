@@ -1,5 +1,6 @@
 """Organizations outside the cluster take part in its jobs through the gateway, with processes and keys of their own."""
 
+import csv
 import json
 import os
 import signal
@@ -7,22 +8,27 @@ import statistics
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 
 import psutil
 import pytest
 
 from fedcore import __version__
 from fedcore._util.process.addresses import host_port
+from support.console import approve
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
+from tests.e2e import study
+from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.history import checked_statuses
-from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, Job, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
 
@@ -54,7 +60,7 @@ class Outside:
         allowed = {"parameters": parameters, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
         rule = {"name": "*", "approval": "none", "entrypoint": entrypoint, **allowed}
         (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
-        return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, **variables)
+        return self.start("site", "run", "--key", f"{name}.key", "--state-dir", state or name, *hub, "--console-port=0", **variables)
 
     def worker(self, job, site, index):
         """Start a worker of a site, without the rest of its side."""
@@ -99,6 +105,48 @@ def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", **quorum):
     return apply_slow_job(cluster, STUDY, name, spec)
 
 
+@pytest.mark.timeout(1800, func_only=True, method="signal")
+def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cluster, outside, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with cluster.namespace() as namespace, ExitStack() as stack:
+        fedjob, tables = Fedjob.installed(cluster, namespace, tmp_path), tmp_path / "tables"
+        invite = ["invite", f"--sites={','.join(study.HOSPITALS)}", f"--address={outside.url}", f"--ca-file={outside.folder / 'ca.pem'}"]
+        fedjob.ended(fedjob.program(["kubectl", "fedjob", *invite]))
+        said = {
+            name: study.set_up(tmp_path / name, tmp_path / "federation.invitation", tables / f"{name}.csv", options)
+            for name, options in study.write_tables(tables).items()
+        }
+        for line in fedjob("admit", *(f"{name}/{name}.reply" for name in said)).splitlines()[1:-1]:
+            fingerprint, name = line.strip().split("  ")
+            assert fingerprint in said[name]
+        *machines, pod = (tmp_path / name for name in said)
+        sites = [*map(stack.enter_context, [*map(study.site_as_process, machines), study.site_from_chart(pod, tables, cluster)])]
+
+        jobs = [Job(cluster, namespace, f"heart-{folder}") for folder in ("statistics", "regression", "network")]
+        for job in jobs:
+            fedjob("submit", str(study.EXAMPLE / job.name.removeprefix("heart-")), "--detach")
+        waiting = ("hospital-a, hospital-b, hospital-c", "it is waiting for approval at the site")
+        jobs[0].wait("the reports", lambda now: now.progress and waiting in [(one.workers, one.reason) for one in now.progress.missing])
+        assert ": ".join(waiting) in " ".join(fedjob("why", jobs[0].name).split())
+        with ThreadPoolExecutor() as stewards:
+            for job in jobs:
+                pages = stewards.map(partial(approve, job=job.name, comparison=True), [console for console, _ in sites])
+                assert all("Study office" in page for page in pages)
+        for job in jobs:
+            job.wait_end(seconds=400)
+            assert job.status().phase == "Succeeded", fedjob("why", job.name)
+            job.wait("the results at all sites", lambda status: not (status.delivery and status.delivery.sites))
+
+        for _, execute in sites:
+            assert "age,number,3," in execute("cat heart-statistics-*/results/statistics.csv")
+            rows = csv.DictReader(execute("cat heart-regression-*/results/coefficients.csv").splitlines())
+            assert {row["term"]: float(row["coefficient"]) for row in rows} == pytest.approx(study.fit_pooled(tables), rel=1e-6)
+            assert "accuracy" in (report := execute("cat heart-network-*/results/report.html"))
+            assert "Alone against federated" not in report
+            assert "alone" in execute("cat heart-network-*/report.json")
+
+
+@pytest.mark.long
 def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     sites = [outside.site(name) for name in SITES]
     job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100)
@@ -158,6 +206,7 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     site.terminate()
     (report,) = state.glob("away-*/report.json")
     assert json.loads(report.read_text())["model"]["sha256"] == ended.result.sha256
+    assert (report.parent / "results/report.html").exists()
     assert after == ended.model_copy(update={"delivery": after.delivery, "coordinator": after.coordinator})
     assert "hospital" in job.wait_event("ModelDelivered")
     wait_until("the cleanup", lambda: not job.pods())

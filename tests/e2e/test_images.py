@@ -57,8 +57,8 @@ def image(request):
 @pytest.mark.parametrize(
     ("image", "modules"),
     [
-        pytest.param("coordinator_image", {"fedcore", "numpy"}, id="the coordinator has neither torch nor kopf"),
-        pytest.param("numpy_worker_image", {"fedcore", "numpy"}, id="the small worker has no torch"),
+        pytest.param("coordinator_image", {"fedcore", "numpy", "aiohttp"}, id="the coordinator has neither torch nor kopf"),
+        pytest.param("numpy_worker_image", {"fedcore", "numpy", "aiohttp"}, id="the small worker has no torch"),
         pytest.param("operator_image", {"fedcore", "numpy", "kopf", "kubernetes", "aiohttp"}, id="the operator has kopf and no torch"),
     ],
     indirect=["image"],
@@ -75,7 +75,7 @@ def test_fedcore_starts(image, cluster, namespace):
 
 @pytest.mark.long
 def test_the_worker_has_the_torch_of_its_base_image(torch_worker_image, cluster, namespace):
-    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision", "pip"})  # conda comes with pip
+    check_contents(cluster, namespace, torch_worker_image, {"fedcore", "numpy", "torch", "torchvision", "aiohttp", "pip"})  # conda has pip
     script = "import numpy, torch; from fedcore.tasks.mnist import task; print(torch.tensor(numpy.ones(3)).numpy().sum())"
     seen = run(cluster, namespace, Pod("torch", torch_worker_image, ["python", "-c", script]))
     assert seen.exit_code == 0, seen.log

@@ -199,7 +199,7 @@ def test_three_organisations_train_one_model(tmp_path):
         ]
         organiser.kubectl("apply", "--filename=-", stdin=JOB)
         for execute in sites:
-            insist(execute, "fedcore", "site", "approve", "digits", "--yes")
+            insist(execute, "fedcore", "site", "approve", "digits", "--yes", "--by=Data Steward")
         job = Job(organiser, STUDY, "digits")
         assert job.wait_end(seconds=1200) == "Completed"
         result = job.status().result

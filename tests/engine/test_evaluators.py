@@ -93,3 +93,38 @@ def test_patience_counts_evaluations_that_have_the_metric(bottle):
 def test_options_that_could_not_take_effect_are_refused(bottle, parts, message):
     with pytest.raises(ValidationError, match=message):
         bottle(**parts)
+
+
+def with_validation_site(bottle, *, suspended=False, **parts):
+    site = {"name": "external", "indexes": "1", "publicKey": f"ed25519:{'c' * 43}=", "suspended": suspended}
+    workers = {"replicas": 2, "evaluators": 1, "sites": [site]}
+    return bottle(rounds=1, workers=workers, security={"secureAggregation": {"mode": "off"}}, **parts)
+
+
+def test_a_job_waits_for_its_validation_site_at_the_start_in_a_round_and_at_the_end(bottle):
+    job = with_validation_site(bottle)
+    job.register(0)
+    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    assert (job.engine.phase, [one.workers for one in job.engine.missing]) == ("Starting", ["external"])
+    job.begin()
+    job.submit(0, 1)
+    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    assert job.measure(1, 0, accuracy=0.5).result == "accepted"
+    job.measure(0, 1, accuracy=0.9)
+    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    job.measure(1, 1, accuracy=0.75)
+    assert job.events("evaluated")[-1]["metrics"]["test_accuracy"] == 0.75
+
+
+def test_the_wait_ends_when_the_validation_site_is_suspended(bottle):
+    job = with_validation_site(bottle)
+    job.register(0)
+    job.send(msg.ChangeSpec(with_validation_site(bottle, suspended=True).engine.spec))
+    assert job.task(0).kind is TaskKind.INIT
+
+
+def test_the_startup_deadline_names_the_validation_site(bottle):
+    job = with_validation_site(bottle, startupDeadlineSeconds=10)
+    job.register(0)
+    wait(job, 12, alive=[0])
+    assert "not all validation sites after 10 s (startupDeadlineSeconds). Missing external" in job.engine.end.message

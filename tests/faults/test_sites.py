@@ -20,8 +20,6 @@ from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.local.ports import reserve
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from fedcore.protocol.auth.tokens import make_token
-from fedcore.sites.gate.hub import HubWatcher
-from fedcore.sites.policy import HubAddress
 from support import warm
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
@@ -105,11 +103,13 @@ def study(tmp_path):
             started.append(process)
             return process
 
-        def site(self, name, approval="none", *, state=None, python_path="", relay="", entrypoint="drift_task:task", metrics="loss"):
+        def site(
+            self, name, approval="none", *, state=None, python_path="", relay="", entrypoint="drift_task:task", metrics="loss", more=""
+        ):
             """Start ``fedcore site run``, whose files lie in a folder with the name of the site."""
             state = state or name
             policy = POLICY.format(approval=approval, epochs=5, metrics=metrics).replace("    limits:", f"{relay}    limits:")
-            policy = policy.replace("drift_task:task", entrypoint)
+            policy = policy.replace("drift_task:task", entrypoint) + more
             (tmp_path / f"{name}.yaml").write_text(policy.replace("audit.jsonl", f"{name}.jsonl"))
             hub = ["--hub", self.coordinator.url, "--hub-key", self.public]
             words = ["site", "run", *hub, "--key", f"{name}.key", "--policy", f"{name}.yaml", "--state-dir", state]
@@ -121,9 +121,9 @@ def study(tmp_path):
 
         def offered(self, name):
             """Return what a site makes of the job, once it knows of one."""
-            file = tmp_path / name / "jobs.json"
+            file = tmp_path / name / "private/jobs.json"
             until(lambda: file.exists() and json.loads(file.read_text())["jobs"])
-            return json.loads(file.read_text())["jobs"][0]
+            return json.loads(file.read_text())["jobs"][-1]
 
         def restart(self, job, *, program=(FEDCORE,), resume=True):
             """Start another coordinator at the same address."""
@@ -313,7 +313,7 @@ def test_a_sampled_job_asks_for_approval_only_at_its_start_when_continued_and_wh
 
         def has_ended():
             for name in names:
-                if (offered := study.offered(name))["state"] == "waiting" and offered["why"] not in asked[name]:
+                if "approval" in (offered := study.offered(name))["needs"] and offered["why"] not in asked[name]:
                     asked[name].append(offered["why"])
                     study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
             return study.coordinator.process.poll() is not None and all(study.offered(name)["state"] == "ended" for name in names)
@@ -524,16 +524,22 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tm
 
 
 @pytest.mark.slow
-def test_a_site_tells_a_coordinator_behind_a_hub_why_it_stays_away(study, tmp_path):
-    (started,) = study.coordinator.events("run_started")
-    hub = HubAddress(url=study.coordinator.url, key=study.public)
-    watcher = HubWatcher(hub, tmp_path / "bank.key", None)
-    (offer,) = watcher._ask()
-    for refused in ({started["run_id"]: "its disk is full", "another": "secret"}, {}):
-        watcher.refused = refused
-        watcher._tell_coordinator(offer)
-    assert [(one["site"], one["reason"]) for one in study.coordinator.events("site_reported")] == [
-        ("bank", "its disk is full"),
-        ("bank", ""),
-    ]
-    watcher._client.disconnect()
+def test_a_worker_runs_through_a_launcher_and_does_not_outlive_its_site(study):
+    launcher = f"launcher: {json.dumps([sys.executable, '-c', 'import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))'])}"
+    hospital = study.site("hospital", more=launcher)  # it passes on neither descriptors nor signals
+    until(lambda: study.coordinator.events("worker_registered"))
+    children = psutil.Process(hospital.pid).children(recursive=True)
+    assert any(child.cmdline()[1:2] == ["-c"] for child in children)
+    hospital.kill()
+
+    def is_alive(process):
+        with suppress(psutil.NoSuchProcess):
+            return process.status() != psutil.STATUS_ZOMBIE
+        return False
+
+    until(lambda: not any(map(is_alive, children)))
+    study.restart(study.job)
+    study.site("hospital", more=launcher)
+    study.worker("bank", 1)
+    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
+    until(lambda: study.offered("hospital")["why"] == "the job has ended: Completed")

@@ -90,7 +90,8 @@ def check(scenario):
         check_metrics(scenario, job, record, closed, expected)
     if not job.simulated:  # there the summary lists processes
         absent = set(range(job.clients)).difference(*(expected.rounds[n].counted | timing.late[n] for n in closed))
-        assert record.summary["workers_left_out"] == [f"worker-{index}" for index in sorted(absent)], "workers_left_out in the summary"
+        names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]
+        assert record.summary["workers_left_out"] == names, "workers_left_out in the summary"
     unknown = find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
     clients = {index: client for index, client in expected.clients.items() if index not in {*scenario.relays, *unknown}}
     for index, number in revoked:

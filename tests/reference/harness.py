@@ -477,7 +477,7 @@ class Cluster:
             coordinator = Coordinator(self._options)
             coordinator.open_storage()
             runtime, resumed, initial = coordinator.build()
-            server.api = Api(runtime, self._token_key, "random")
+            server.api = Api(runtime, self._token_key)
             runtime.start(resumed, initial)
             runtime.done.add_done_callback(lambda _: server.crash.set())
             return runtime

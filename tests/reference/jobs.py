@@ -99,7 +99,7 @@ NOT_DRAWN = {
     "privacy.delta": "it changes only the noise, which is secret",
     "task.disclosure": "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has both values",
     **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/sites"),
-    **dict.fromkeys(["workers.code.files", "workers.code.mayDiffer"], "they decide whether a site starts its workers; see tests/sites"),
+    **dict.fromkeys(["workers.code.mayDiffer", "project.forSites"], "they decide whether a site starts its workers; see tests/sites"),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
     "metrics.perWorker": "it selects Prometheus metrics",
@@ -112,6 +112,10 @@ NOT_DRAWN = {
     **dict.fromkeys(
         ["workers.image", "workers.template", "workers.data", "workers.stateClaimTemplate", "workers.stateClaimName"], _KUBERNETES
     ),
+    **{
+        f"study.{name}": "it is shown to stewards; see tests/sites"
+        for name in ("title", "purpose", "contact", "ethicsReference", "metrics")
+    },
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(["coordinator.checkpoint.volumeClaimTemplate", "coordinator.checkpoint.claimName"], _KUBERNETES),

@@ -75,7 +75,7 @@ def test_other_bytes_are_not_unpacked(tmp_path):
     with pytest.raises(ProjectError, match=f"digest {packed.sha256[:12]}, not 000000000000"):
         unpack(packed.data, "0" * 64, tmp_path / "to")
     assert not (tmp_path / "to").exists()
-    with pytest.raises(ProjectError, match="cannot unpack"):
+    with pytest.raises(ProjectError, match="is damaged"):
         unpack(b"text", hashlib.sha256(b"text").hexdigest(), tmp_path / "to")
 
 
@@ -89,4 +89,4 @@ def test_only_regular_files_below_the_root_are_unpacked(tmp_path, name, kind):
         tar.addfile(member)
     with pytest.raises(ProjectError, match="only regular files below its root"):
         unpack(buffer.getvalue(), hashlib.sha256(buffer.getvalue()).hexdigest(), tmp_path / "to")
-    assert [path.name for path in tmp_path.rglob("*")] == ["to"]
+    assert not list(tmp_path.iterdir())

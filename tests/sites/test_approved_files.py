@@ -7,6 +7,7 @@ import os
 import py_compile
 import shutil
 import site
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,8 +18,6 @@ from fedcore.sites import approved_files
 from fedcore.sites.approved_files import MAX_FILE_BYTES, read_approved_files, record_outputs
 from fedcore.sites.gate.gate import PolicyGate
 from fedcore.sites.offers import Offer
-from fedcore.sites.policy import HubAddress
-from fedcore.sites.runner import Approval, SiteRunner, SiteSettings
 from fedcore.tasks.project import find_project
 
 FILES = {"own_task.py": "import helper", "helper.py": "STEP = 1", "src/train.py": "import near", "src/near.py": "", "conf/a.json": "[1]"}
@@ -150,36 +149,27 @@ def test_an_editable_distribution_is_covered_in_all_its_folders(tmp_path, monkey
     assert read_approved_files("own_a:task").digests.keys() == {"own_a.py", "own_b/__init__.py"}
 
 
-def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(project, monkeypatch):
+def test_a_site_may_live_in_the_project_and_is_told_what_has_changed(stepped_site, monkeypatch):
+    project = write(stepped_site.folder, {"own_task.py": "from support.drift_task import task", "helper.py": ""})
     monkeypatch.syspath_prepend(project)
-    clean = checksum(project)
+    clean = checksum(
+        write(project.with_name(f"{project.name} copy"), {name: (project / name).read_text() for name in ("own_task.py", "helper.py")})
+    )
     rule = "{name: study, entrypoint: 'own_task:task', limits: {epochs: 1, rounds: 1}}"
     policy = f"{{datasets: {{own: {{path: data}}}}, jobs: [{rule}], audit: audit.jsonl, ownFiles: [notes.txt]}}"
-    write(project, {"site.yaml": policy, "a.key": "", "data/a.csv": "", "notes.txt": ""})
-    runner = SiteRunner(SiteSettings(project / "a.key", project / "site.yaml", project / "site"))
-    hub = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+    write(project, {"site.yaml": policy, "clinic.key": "", "data/a.csv": "", "notes.txt": ""})
     terms = {"entrypoint": "own_task:task", "parameters": {}, "rounds": 1, "epochs": 1, "algorithm": "fedavg"}
-    offer = Offer(uid="u", name="study", coordinator_key="k", indexes=(), **terms)
-    runner._read_policy()
-    runner._take_answer(hub, ((offer,), ""))
-    (job,) = runner._jobs.values()
-    approval = Approval(offer.spec_sha256, job.installed, 1.0, job.files.digests)
-    runner._judge(job, approval)
-    runner._write_jobs()
-    given = {
-        "policy": project / "site" / job.id / "policy.json",
-        "site_dir": project / "site",
-        "job": "study",
-        "state_dir": project / "site",
-    }
+    offer = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), **terms)
+    stepped_site.offer(offer)
+    job, state_dir = stepped_site.approve(), stepped_site.state_dir
+    del sys.modules["own_task"]  # the trial has imported it
+    given = {"policy": state_dir / job.id / "policy.json", "site_dir": state_dir, "job": "study", "state_dir": state_dir}
     worker = PolicyGate(WorkerOptions(coordinator="http://localhost:1", entrypoint="own_task:task", **given))
     worker.check_code()
-    assert (job.state, job.installed, worker.code_sha256) == ("approved", clean, clean)
+    assert (job.state, job.code_sha256, worker.code_sha256) == ("approved", clean, clean)
 
     write(project, {"helper.py": "STEP = 100", "extra.py": ""})
-    job.next_scan = 0.0
-    runner._take_answer(hub, ((offer,), ""))
-    runner._judge(job, approval)
+    job = stepped_site.offer(offer)
     assert (job.state, job.why.partition(": ")[2]) == ("waiting", "extra.py added, helper.py changed")
 
 

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -13,52 +14,40 @@ from fedcore.client.options import WorkerOptions
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
+from fedcore.sites.code_reports import code_digest
 from fedcore.sites.gate.audit import write_audit
 from fedcore.sites.offers import ExpectedCode, Offer
-from fedcore.sites.policy import HubAddress
-from fedcore.sites.runner import SiteRunner, SiteSettings
 from fedcore.sites.same_code import read_code
 from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
 from fedcore.worker.diagnosis import diagnose
 
-HUB = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
 RULE = {"name": "study", "approval": "none", "entrypoint": "paused_task:task", "limits": {"epochs": 1, "rounds": 9}}
 OFFER = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), entrypoint=RULE["entrypoint"], rounds=3, epochs=1, algorithm="x")
+TASK = "from support.drift_task import task\n"
 
 
 @pytest.fixture
-def site(tmp_path, monkeypatch):
-    """A site that is offered a job. Its workers are only listed."""
+def site(stepped_site, tmp_path, monkeypatch):
+    """A site that is offered a job with installed code."""
     (tmp_path / "code").mkdir()
-    (tmp_path / "code/paused_task.py").write_text("")
+    (tmp_path / "code/paused_task.py").write_text(TASK)
     monkeypatch.syspath_prepend(tmp_path / "code")
-    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE], "audit": "logs/audit.jsonl"}))
     (tmp_path / "logs").mkdir()
-    runner = SiteRunner(SiteSettings(tmp_path / "clinic.key", tmp_path / "site.yaml", tmp_path / "state", HUB))
-    hub = runner._watchers[HUB] = SimpleNamespace(hub=HUB, answer=((OFFER,), ""), refused={}, report_code=lambda _code: None)
-    started, commands = [], []
-    monkeypatch.setattr(runner._monitor, "start", lambda name, words, *_, **__: (started.append(name), commands.append(words)))
+    stepped_site.set_policy(jobs=[RULE], audit="logs/audit.jsonl")
+    stepped_site.hub.answer = ((OFFER,), "")
 
     def look():
         """Return the state of the job, its reason, and what the hub is told."""
-        runner._look()
-        runner._look()
-        (job,) = json.loads((tmp_path / "state/jobs.json").read_text())["jobs"]
-        return job["state"], job["why"], hub.refused.get("u")
+        job = stepped_site.look()
+        return job.state, job.why, stepped_site.hub.report.refused.get("u")
 
     def offer(**changes):
-        hub.answer = ((OFFER.model_copy(update=changes),), "")
-        return look()[0]
+        return stepped_site.offer(OFFER.model_copy(update=changes)).state
 
-    def withdraw():
-        runner._take_answer(HUB, ((), ""))
-
-    def end(exited):
-        runner._take_exit(*runner._jobs.values(), exited)
-
-    yield SimpleNamespace(hub=hub, look=look, offer=offer, started=started, commands=commands, end=end, withdraw=withdraw)
-    runner._monitor.close()
+    shared = {name: getattr(stepped_site, name) for name in ("hub", "started", "commands", "end", "restart")}
+    yield SimpleNamespace(look=look, offer=offer, withdraw=stepped_site.offer, **shared)
+    sys.modules.pop("paused_task", None)
 
 
 @pytest.mark.parametrize("change", [{"uid": "v"}, {"indexes": (0, 1)}], ids=["another run", "another slot"])
@@ -87,6 +76,7 @@ def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_
     site.look()
     site.end(Exited("worker-0", 2, "invalid", PublicCause.POLICY))
     site.withdraw()
+    site.restart()
     assert (site.offer(), site.offer(rounds=4)) == ("waiting", "waiting")
     assert site.look()[1].startswith("its terms differ from those that were approved: rounds; its worker has refused")
 
@@ -97,11 +87,11 @@ def test_a_hub_cannot_probe_which_packages_are_installed(site):
 
 def test_corrected_code_is_put_up_for_approval_with_its_new_checksum(site, tmp_path):
     (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
-    expected = ExpectedCode(files=read_code(RULE["entrypoint"]), pinned=True)
+    right = read_code(RULE["entrypoint"])
     (tmp_path / "code/paused_task.py").write_text("RATE = 10")
-    assert site.offer(code=expected) == "refused"
-    (tmp_path / "code/paused_task.py").write_text("")
-    assert site.look()[0] == "waiting"
+    assert site.offer(code=ExpectedCode(files=right, reported=code_digest(read_code(RULE["entrypoint"])))) == "refused"
+    (tmp_path / "code/paused_task.py").write_text(TASK)
+    assert site.offer(code=(expected := ExpectedCode(files=right, reported=code_digest(right)))) == "waiting"
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     assert site.offer(code=expected) == "approved"
 

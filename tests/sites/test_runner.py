@@ -6,16 +6,32 @@ from pathlib import Path
 import pytest
 
 from fedcore.engine.welcome import make_welcome
+from fedcore.sites.decision import SiteDecision, admit, decide, narrow
 from fedcore.sites.offers import CohortTerms, Offer, Partner
 from fedcore.sites.policy import HubAddress, SitePolicy
-from fedcore.sites.runner import Approval, SiteRunner, SiteSettings, decide, narrow
+from fedcore.sites.records import Approval, Decisions, JobRecord
 from fedcore.sites.terms import describe_terms
 from fedcore.spec import Spec
 
 CODE = "c" * 64
 TERMS = {"entrypoint": "a:b", "parameters": {"rate": "any"}, "rounds": 10, "epochs": 2, "algorithm": "fedavg"}
 OFFER = Offer(uid="u1", name="study-7", coordinator_key="k", indexes=(0,), **TERMS)
-YES = Approval(OFFER.spec_sha256, CODE, 100.0)
+HUB = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
+
+
+def approval_of(offer, code=CODE, dataset="default"):
+    return Approval(by="Data Steward", at=100.0, offer=offer, code_sha256=code, dataset=dataset)
+
+
+YES = approval_of(OFFER)
+
+
+def judge(rules, offer, installed, approval, started=0.0, deviated=0.0):
+    job = JobRecord(id="", hub=HUB, offer=offer, code_sha256=installed, held="its worker has refused", held_at=deviated)
+    try:
+        return decide(admit(rules, job), job, Decisions(approval=approval), started=started)
+    except ValueError as error:
+        return SiteDecision("refused", str(error))
 
 
 def policy(**rule):
@@ -29,8 +45,9 @@ def policy(**rule):
         ("none", None, {}, ("approved", "")),
         ("once", None, {}, ("waiting", "nobody")),
         ("once", YES, {}, ("approved", "")),
-        ("once", YES._replace(spec_sha256="x"), {}, ("waiting", "its terms differ")),
-        ("once", YES._replace(code_sha256="x"), {}, ("waiting", "code has changed")),
+        ("once", approval_of(OFFER.model_copy(update={"purpose": "x"})), {}, ("waiting", "its terms differ")),
+        ("once", approval_of(OFFER, dataset="x"), {}, ("waiting", "for the dataset x")),
+        ("once", approval_of(OFFER, "x"), {}, ("waiting", "code has changed")),
         ("once", YES, {"started": 101.0}, ("approved", "")),
         ("each", YES, {"started": 101.0}, ("waiting", "before the last start")),
         ("each", YES, {"started": 99.0}, ("approved", "")),
@@ -41,7 +58,7 @@ def policy(**rule):
     ],
 )
 def test_approvals(approval_rule, approval, times, expected):
-    decision = decide(policy(approval=approval_rule), OFFER, CODE, approval, **{"started": 0.0, "deviated": 0.0, **times})
+    decision = judge(policy(approval=approval_rule), OFFER, CODE, approval, **times)
     assert decision.state == expected[0]
     assert expected[1] in decision.why
 
@@ -49,7 +66,7 @@ def test_approvals(approval_rule, approval, times, expected):
 @pytest.mark.parametrize(
     ("change", "installed", "why"),
     [
-        ({"name": "other"}, CODE, "does not name this job"),
+        ({"name": "other"}, CODE, "no rule of the policy allows the installed a:b"),
         ({"entrypoint": "a:c"}, CODE, "the entrypoint is a:c"),
         ({"parameters": {"dump": "1"}}, CODE, 'parameter dump is "1"'),
         ({"epochs": 6}, CODE, "6 epochs"),
@@ -59,7 +76,7 @@ def test_approvals(approval_rule, approval, times, expected):
 )
 def test_no_approval_helps_against_the_policy(change, installed, why):
     offer = OFFER.model_copy(update=change)
-    decision = decide(policy(), offer, installed, Approval(offer.spec_sha256, installed, 100.0), started=0, deviated=0)
+    decision = judge(policy(), offer, installed, approval_of(offer, installed))
     assert decision.state == "refused"
     assert why in decision.why
 
@@ -67,13 +84,14 @@ def test_no_approval_helps_against_the_policy(change, installed, why):
 def narrowed(offer, **rule):
     """Return the policy of the workers, as they read it."""
     rules = policy(**rule)
-    text = narrow(rules, rules.admit_offer(rules.jobs[0], offer), offer, CODE, Path()).model_dump_json(by_alias=True, exclude_none=True)
+    job = JobRecord(id="", hub=HUB, offer=offer, code_sha256=CODE)
+    text = narrow(rules, rules.admit_offer(rules.jobs[0], offer), job, Path()).model_dump_json(by_alias=True, exclude_none=True)
     return SitePolicy.model_validate_json(text, strict=False)
 
 
 def test_workers_may_do_exactly_what_was_offered():
     def state(code=CODE, **change):
-        return decide(narrowed(OFFER, methods={"f": {}}), OFFER.model_copy(update=change), code, YES, started=0, deviated=0).state
+        return judge(narrowed(OFFER, methods={"f": {}}), OFFER.model_copy(update=change), code, YES).state
 
     assert (state(), state("d" * 64), state(methods=("f",), disclosure="aggregate")) == ("approved", "refused", "refused")
     for change in (
@@ -113,13 +131,13 @@ def test_other_terms_need_a_new_approval_and_a_worker_refuses_them(before, after
 @pytest.mark.parametrize(("indexes", "key"), [((), "new"), ((1,), "new"), ((7,), "new"), ((5,), "key-1")])
 def test_partners_that_cannot_be_in_a_sum_do_not_inflate_it(indexes, key):
     offer = secure_offer(sites=(*secure_offer().cohort.sites, Partner(name="extra", indexes=indexes, public_key=key)))
-    assert decide(policy(), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", "not every partner has its own slots and key")
+    assert judge(policy(), offer, CODE, None)[:2] == ("refused", "not every partner has its own slots and key")
 
 
 @pytest.mark.parametrize("name", ["masking.max_epochs", "masking.min_epochs", "masking.per_round", "replicas"])
 def test_the_terms_that_members_sign_are_those_that_the_approval_shows(name):
     offer = secure_offer().model_copy(update={"settings": {name: "3"}})
-    assert decide(policy(), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", f"its terms contradict each other in {name}")
+    assert judge(policy(), offer, CODE, None)[:2] == ("refused", f"its terms contradict each other in {name}")
 
 
 @pytest.mark.parametrize("min_epochs", [0, 1])
@@ -153,9 +171,9 @@ def secure_offer(**changes):
 
 @pytest.mark.parametrize("change", [{"smallest": 3}, {"min_epochs": 0.1}, {"workers": 8}, {"sites": ()}], ids=lambda one: next(iter(one)))
 def test_an_approval_pins_the_partners_and_the_smallest_sum(change):
-    approval = Approval(secure_offer().spec_sha256, CODE, 100.0)
-    assert decide(policy(), secure_offer(), CODE, approval, started=0, deviated=0).state == "approved"
-    assert decide(policy(), secure_offer(**change), CODE, approval, started=0, deviated=0).state == "waiting"
+    approval = approval_of(secure_offer())
+    assert judge(policy(), secure_offer(), CODE, approval).state == "approved"
+    assert judge(policy(), secure_offer(**change), CODE, approval).state == "waiting"
 
 
 def test_workers_demand_the_partners_and_the_smallest_sum_that_were_approved():
@@ -176,28 +194,27 @@ def test_workers_demand_the_partners_and_the_smallest_sum_that_were_approved():
     ],
 )
 def test_a_policy_limits_the_cohort(rule, offer, why):
-    assert decide(policy(**rule), offer, CODE, None, started=0, deviated=0)[:2] == ("refused", why)
+    assert judge(policy(**rule), offer, CODE, None)[:2] == ("refused", why)
 
 
 def test_a_site_that_demands_masks_takes_part_in_no_other_job():
     rules = policy(secureAggregation="required", approval="none")
-    assert decide(rules, OFFER, CODE, None, started=0, deviated=0).why == "it would not use secure aggregation"
+    assert judge(rules, OFFER, CODE, None).why == "it would not use secure aggregation"
     masked = secure_offer()
-    assert decide(rules, masked, CODE, None, started=0, deviated=0).state == "approved"
+    assert judge(rules, masked, CODE, None).state == "approved"
     assert masked.spec_sha256 != OFFER.spec_sha256
     assert narrowed(masked).jobs[0].secure_aggregation == "required", "what was offered is demanded"
 
 
 @pytest.mark.parametrize("took_part", [True, False])
-def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took_part):
-    runner = SiteRunner(SiteSettings(tmp_path / "hospital.key", tmp_path / "site.yaml", tmp_path))
-    hub = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
-    runner._take_answer(hub, ((OFFER,), ""))
-    (job,) = runner._jobs
-    if took_part:
-        (tmp_path / job).mkdir()
-    runner._take_answer(hub, ((OFFER.model_copy(update={"phase": "Succeeded"}),), ""))
-    reports = [json.loads(path.read_text()) for path in tmp_path.glob("*/report.json")]
+def test_a_site_whose_worker_has_missed_the_end_writes_its_report(stepped_site, took_part):
+    offer = OFFER.model_copy(update={"entrypoint": "json:loads"})
+    rules = policy(entrypoint=offer.entrypoint, approval="none" if took_part else "once")
+    stepped_site.set_policy(**rules.model_dump(by_alias=True, exclude_unset=True))
+    stepped_site.offer(offer)
+    stepped_site.offers = (offer.model_copy(update={"phase": "Succeeded"}),)
+    stepped_site.restart()
+    reports = [json.loads(path.read_text()) for path in stepped_site.state_dir.glob("*/report.json")]
     assert [(one["result"], one["model"]) for one in reports] == [("the job has ended: Succeeded", None)] * took_part
 
 
@@ -210,7 +227,7 @@ def test_a_site_whose_worker_has_missed_the_end_writes_its_report(tmp_path, took
 )
 def test_a_job_that_a_relay_cannot_serve_is_refused(change, why):
     rules = policy(approval="none", relay={"devices": 2, "host": "127.0.0.1"})
-    assert decide(rules, OFFER.model_copy(update=change), CODE, None, started=0.0, deviated=0.0).why == why
+    assert judge(rules, OFFER.model_copy(update=change), CODE, None).why == why
 
 
 def test_a_relay_that_strangers_could_use_makes_the_policy_invalid():

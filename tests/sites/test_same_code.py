@@ -8,8 +8,6 @@ import pytest
 
 from fedcore.sites.code_reports import CodeReports
 from fedcore.sites.offers import Offer
-from fedcore.sites.policy import HubAddress
-from fedcore.sites.runner import SiteRunner, SiteSettings
 from fedcore.sites.same_code import find_difference, read_code
 from fedcore.spec.loading import parse_job
 
@@ -82,7 +80,6 @@ def test_the_minority_is_paused_and_in_a_tie_the_site_that_has_changed():
     assert differences(hub, spec, a=NEW, b=OLD, c=NEW).keys() == {"b"}
     assert differences(hub, spec_with(suspended="c"), a=NEW, b=OLD).keys() == {"a"}
     assert differences(hub, spec_with({"mayDiffer": ["*"]}), a=NEW, b=OLD) == {}
-    assert differences(hub, spec_with({"files": OLD}), a=NEW, b=OLD, c=NEW).keys() == {"a", "c"}
 
 
 def test_no_site_is_cleared_too_early():
@@ -103,31 +100,24 @@ def test_no_site_is_cleared_too_early():
     assert told("c", NEW) == "", "b has gone away"
 
 
-def test_a_site_starts_no_worker_before_its_code_is_known_to_match(tmp_path, monkeypatch):
+def test_a_site_starts_no_worker_before_its_code_is_known_to_match(stepped_site, tmp_path, monkeypatch):
     right = code_in(tmp_path / "code", CODE)
     monkeypatch.syspath_prepend(tmp_path / "code")
     policy = "jobs: [{name: NAME, approval: none, entrypoint: 'own_task:task', limits: {epochs: 9, rounds: 1}}]"
-    runner, started = SiteRunner(SiteSettings(tmp_path / "c.key", tmp_path / "site.yaml", tmp_path / "site")), []
-    monkeypatch.setattr(runner, "_start", lambda job, worker: started.append(worker))
-    address = HubAddress(url="https://fl.example.org", key="ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw=")
     hub, spec = CodeReports(), spec_with()
 
-    def poll(report):
-        offer = Offer.of(spec, spec.workers.sites[2], uid="u", name="study", coordinator_key="k", code=hub.answer(spec, "c", report))
-        runner._read_policy()
-        runner._take_answer(address, ((offer,), ""))
-        (job,) = runner._jobs.values()
-        runner._judge(job, None)
-        job.next_scan = 0.0
-        return job
+    def poll():
+        expected = hub.answer(spec, "c", stepped_site.hub.report.code.get("u", ""))
+        return stepped_site.offer(Offer.of(spec, spec.workers.sites[2], uid="u", name="study", coordinator_key="k", code=expected))
 
     (tmp_path / "site.yaml").write_text(policy)
-    assert poll("").code == "", "a hub learns nothing about code that the policy does not allow"
+    poll()
+    assert not stepped_site.hub.report.code, "a hub learns nothing about code that the policy does not allow"
     (tmp_path / "site.yaml").write_text(policy.replace("NAME", "study"))
     differences(hub, spec, a=right, b=right)
     code_in(tmp_path / "code", {"own_database.py": "PORT = 1"})
-    job = poll(poll("").code)
-    assert (job.state, job.why, started) == ("refused", "its code differs from that of a: own_database.py changed", [])
+    poll()
+    assert (poll().why, stepped_site.started) == ("its code differs from that of a: own_database.py changed", [])
     code_in(tmp_path / "code", CODE)
-    assert (poll(job.code).state, started) == ("refused", [])
-    assert (poll(job.code).state, started) == ("approved", ["worker-2"])
+    assert (poll().state, stepped_site.started) == ("refused", [])
+    assert (poll().state, stepped_site.started) == ("approved", ["worker-2"])

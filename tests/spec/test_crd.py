@@ -101,7 +101,7 @@ def test_an_object_whose_fields_all_have_defaults_has_one():
         for path, schema in FIELDS
         if path.startswith("job.spec.") and "properties" in schema and not schema.get("required") and "default" not in schema
     ]
-    assert without == ["job.spec.task", "job.spec.workers.data[].volume"]  # each needs one of its fields
+    assert without == ["job.spec.task", "job.spec.study", "job.spec.workers.data[].volume"]  # none of them makes sense empty
 
 
 def test_the_status_has_only_a_default_generation_and_its_lists_are_atomic_but_conditions():

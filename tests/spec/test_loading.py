@@ -209,7 +209,7 @@ def test_a_wrong_value_is_named_with_what_is_allowed(write, line, expected):
         ),
         pytest.param(
             "percent: 75",
-            'spec.percent: unknown field, did you mean "spec.quorum.percent"? allowed: task, strategy, project, rounds',
+            'spec.percent: unknown field, did you mean "spec.quorum.percent"? allowed: task, strategy, study, project, rounds',
             id="wrong mapping",
         ),
         pytest.param("quorum: {zzz: 2}", "spec.quorum.zzz: unknown field; allowed: percent, minWorkers, graceSeconds", id="nothing near"),

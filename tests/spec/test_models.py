@@ -42,6 +42,7 @@ def errors(data):
 def test_every_default_is_the_documented_one():
     assert parse(job()).model_dump(mode="json", by_alias=True)["spec"] == {
         "strategy": None,
+        "study": None,
         "project": None,
         "seed": 0,
         "rounds": 10,
@@ -87,7 +88,7 @@ def test_every_default_is_the_documented_one():
             "stateClaimTemplate": None,
             "stateClaimName": None,
             "sites": [],
-            "code": {"files": {}, "mayDiffer": []},
+            "code": {"mayDiffer": []},
             "maxSamples": None,
             "maxInitialBytes": None,
             "maxRestartsPerWorker": 3,

@@ -5,6 +5,10 @@ data:
   site.yaml: {{ .Values.policy | quote }}
   {{- with .Values.ca }}
   ca.pem: {{ . | quote }}
+  {{- /* `fedcore site join` refers to the hub's authority by this name. */}}
+  {{- range regexFindAll "hub-[0-9a-f]{16}[.]pem" $.Values.policy -1 | uniq }}
+  {{ . }}: {{ $.Values.ca | quote }}
+  {{- end }}
   {{- end }}
 ---
 {{- if not .Values.state.claimName }}
@@ -79,6 +83,7 @@ spec:
             - {name: FEDCORE_SITE_KEY, value: /etc/fedcore/key}
             - {name: FEDCORE_POLICY, value: /etc/fedcore/site/site.yaml}
             - {name: FEDCORE_STATE_DIR, value: /var/lib/fedcore/site}
+            - {name: FEDCORE_CONSOLE_PORT, value: "8471"}     # on loopback, which only `kubectl port-forward` reaches
             {{- with .Values.hub }}
             - {name: FEDCORE_HUB, value: {{ . | quote }}}
             {{- end }}

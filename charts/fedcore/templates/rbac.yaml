@@ -69,7 +69,7 @@ metadata:
     {{- include "fedcore.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
-  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedjobs/status, federatedjobs/scale], verbs: [get, list, watch]}
+  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedjobs/status, federatedjobs/scale, federatedsites], verbs: [get, list, watch]}
 ---
 # Beware: whoever can create a FederatedJob can create pods in that namespace, unless jobs.templates limits them.
 apiVersion: rbac.authorization.k8s.io/v1

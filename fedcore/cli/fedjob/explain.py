@@ -11,6 +11,7 @@ from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.pods import COORDINATOR
 from fedcore.protocol.progress import Missing
 from fedcore.protocol.reasons import EARLY_STOPS, PREFIX_IN_USE, EndReason
+from fedcore.reporting.summary import describe_note
 from fedcore.reporting.views.explanations import (
     CONDITIONS,
     ENDS,
@@ -329,7 +330,7 @@ def _delivery(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     delivery = snapshot.status.delivery
     if delivery is None or not delivery.sites:
         return
-    yield (f"The final model has not reached {named(list(delivery.sites))}",)
+    yield (f"The final model or the report has not reached {named(list(delivery.sites))}",)
     if delivery.obstacle:
         yield (f"It cannot be delivered: {delivery.obstacle}",)
         return
@@ -396,11 +397,12 @@ def _client_state(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
 
 
 def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
-    """Name who the coordinator was waiting for in its last report, unless its own final message does."""
+    """Name who the coordinator was waiting for in its last report, unless its own final message does, and quote the sites."""
     progress, end = snapshot.status.progress, snapshot.end
     if progress is not None and not (snapshot.suspend or snapshot.queue) and (end is None or end.reason in _ENDED_WAITING):
         sentences = [Missing(workers=one.workers, reason=one.reason).sentence for one in progress.missing]
         yield from ((sentence,) for sentence in sentences if end is None or sentence not in end.message)
+    yield from ((describe_note(one.site, one.note),) for one in (progress.site_reports if progress else ()) if one.note)
 
 
 def _reached(snapshot: Snapshot) -> str:

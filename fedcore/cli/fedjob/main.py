@@ -32,7 +32,7 @@ class _FedjobGroup(CliGroup):
     sections: ClassVar = {
         "Train": ("submit", "resume"),
         "Inspect": ("watch", "open", "why", "logs", "report"),
-        "Several organizations": ("sites",),
+        "Several organizations": ("invite", "admit", "sites"),
     }
 
 
@@ -114,6 +114,11 @@ def _seconds(text: str | None) -> float | None:
     return float(hours * 3600 + minutes * 60 + seconds)
 
 
+def _names(text: str) -> tuple[str, ...]:
+    return tuple(text.replace(",", " ").split())
+
+
+_INVITATION = Path("federation.invitation")
 _CLUSTER = "Cluster"
 Job = Annotated[str, typer.Argument(metavar="JOB", help="Name of the job.", autocompletion=_jobs)]
 Namespace = Annotated[
@@ -166,6 +171,10 @@ def submit(
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,
+    sites: Annotated[
+        str, typer.Option(metavar="NAMES", help="Sites that train, separated by commas. Default with spec.study: all of the namespace.")
+    ] = "",
+    validation_sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that only evaluate, separated by commas.")] = "",
     continues: Annotated[
         bool, typer.Option("--continue", help="Ship the folder to a job that has ended, and continue from its latest checkpoint.")
     ] = False,
@@ -185,14 +194,22 @@ def submit(
     """
     if continues and (replace or dry_run):
         raise typer.BadParameter("cannot be combined with --replace or --dry-run", param_hint="--continue")
+    from datetime import UTC, datetime
+
     from fedcore.cli.fedjob.kubectl import Kubectl, Target
+    from fedcore.cli.fedjob.sites import admitted_sites
     from fedcore.cli.fedjob.submit import SubmitOptions, continue_job, prepare
     from fedcore.cli.fedjob.submit import submit as create
     from fedcore.cli.fedjob.watch import WatchOptions
     from fedcore.cli.fedjob.watch import watch as watch_now
 
+    def find_sites(wanted: str | None) -> list[str]:
+        with _cluster(wanted, context, kubeconfig) as (http, chosen):
+            return admitted_sites(http, chosen, datetime.now(UTC))
+
+    options = SubmitOptions(name, namespace, image, tuple(parse_assignments(assignments)), _names(sites), _names(validation_sites))
     with _errors():
-        submission = prepare(folder, SubmitOptions(name, namespace, image, tuple(parse_assignments(assignments))))
+        submission = prepare(folder, options, None if dry_run else find_sites)
     if dry_run:
         print(submission.to_yaml(), end="")
         return
@@ -310,7 +327,7 @@ def report(
 
     For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the report has only what is in the job's status.
 
-    Exit codes: 0 written, 1 written without plots and report.html (matplotlib or jinja2 is missing), 2 job not found or nothing to copy
+    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job not found or nothing to copy
     yet, 4 cluster unreachable or access denied.
     """
     from fedcore.cli.fedjob.kubectl import Kubectl, Target
@@ -366,6 +383,59 @@ def logs(
     )
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         raise typer.Exit(print_logs(http, chosen, job, options))
+
+
+@_command(epilog="Example: [bold]kubectl fedjob invite --sites hospital-a,hospital-b,hospital-c[/bold]")
+def invite(
+    *,
+    sites: Annotated[str, typer.Option(metavar="NAMES", help="Names of the sites, separated by commas.")],
+    address: Annotated[str | None, typer.Option(metavar="URL", help="Where sites reach the gateway. Default: its gateway.host.")] = None,
+    ca_file: Annotated[Path | None, typer.Option(help="Authority of the gateway's certificate, if it is not a public one.")] = None,
+    invitation: Annotated[Path, typer.Option(help="File to write.")] = _INVITATION,
+    gateway_namespace: Annotated[str, typer.Option(rich_help_panel=_CLUSTER, help="Where FedCore is installed.")] = "fedcore-system",
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Write the invitation with which sites join the gateway.
+
+    Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access denied.
+    """
+    from fedcore.cli.fedjob.federation import invite as write_invitation
+    from fedcore.cli.fedjob.kubectl import Kubectl, Target
+
+    with _cluster(gateway_namespace, context, kubeconfig) as (_, chosen):
+        written = write_invitation(Kubectl(Target(chosen, context, kubeconfig), chosen), _names(sites), invitation, address, ca_file)
+    print(f"wrote {invitation} for {written.address}; send it to the sites, and compare its fingerprint by phone:\n  {written.fingerprint}")
+    named = "" if invitation == _INVITATION else f" --invitation {shlex.quote(str(invitation))}"
+    print(f"next: kubectl fedjob admit *.reply{named} -n NAMESPACE")
+
+
+@_command(epilog="Example: [bold]kubectl fedjob admit *.reply -n study[/bold]")
+def admit(
+    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="The files that the sites have sent back.")],
+    *,
+    invitation: Annotated[Path, typer.Option(help="The invitation that they answer.")] = _INVITATION,
+    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key of a known site.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Admit sites to the jobs of a namespace.
+
+    Exit codes: 0 admitted, 2 a reply cannot be used, 4 cluster unreachable or access denied.
+    """
+    from fedcore.cli.fedjob.federation import admit as create_sites
+    from fedcore.cli.fedjob.federation import read_replies
+    from fedcore.cli.fedjob.kubectl import Kubectl, Target
+    from fedcore.protocol.auth.keys import show_fingerprint
+
+    with _errors():
+        answers = read_replies(replies, invitation)
+    with _cluster(namespace, context, kubeconfig) as (http, chosen):
+        create_sites(http, Kubectl(Target(namespace, context, kubeconfig), chosen), answers, replace=replace)
+    print(f"admitted to namespace {chosen}; compare each fingerprint with its site by phone:")
+    print("\n".join(f"  {show_fingerprint(reply.public_key)}  {reply.site}" for reply in answers))
+    print(f"next: kubectl fedjob submit FOLDER -n {chosen}")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob sites -n study[/bold]")

@@ -24,6 +24,8 @@ class Origin(BaseModel):
     """Absolute path of the folder or job file. Empty if it is unknown."""
     image: str | None = None
     assignments: tuple[tuple[str, str], ...] = ()
+    sites: tuple[str, ...] = ()
+    validation_sites: tuple[str, ...] = ()
 
     def with_assignment(self, field: str, value: str) -> Origin:
         """Return the origin with a ``--set`` that replaces any other for this field."""
@@ -35,6 +37,8 @@ class Origin(BaseModel):
         path = self.path if self.path.startswith("/") else "FOLDER"  # others may have written it, so it must not become an option
         words = ["kubectl", "fedjob", "submit", path, flag, "--name", name, "-n", namespace]
         words += [] if self.image is None else ["--image", self.image]
+        words += ["--sites", ",".join(self.sites)] if self.sites else []
+        words += ["--validation-sites", ",".join(self.validation_sites)] if self.validation_sites else []
         words += [word for field, value in self.assignments for word in ("--set", f"{field}={value}")]
         return printable(shlex.join(words))
 

@@ -209,7 +209,7 @@ def _print_result(summary: dict[str, Any], page: Path | None) -> int:
         lines[0] = f"{summary['reason']}: {count(summary['rounds_completed'], 'round')}{target} completed"
     print("\n".join(line for line in lines if not line.startswith("  Logs ")))
     if page is None:
-        print(f"note: plots and report.html need matplotlib and jinja2; {INSTALL_HINT}", file=sys.stderr)
+        print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return _WITHOUT_PLOTS
     return 0
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import one_line
 from fedcore.cli.fedjob.errors import ApiError, CommandError
 from fedcore.cli.fedjob.watcher import jobs_path
+from fedcore.reporting.summary import describe_note
 from fedcore.reporting.views.explanations import span
 from fedcore.reporting.views.terminal import align
 from fedcore.spec import Status, parse_indexes
@@ -19,20 +20,32 @@ if TYPE_CHECKING:
     from fedcore.cli.fedjob.api_client import Http
 
 
+def read_sites(http: Http, namespace: str) -> list[dict[str, Any]]:
+    """Return the FederatedSites of a namespace. Raise `CommandError` if they cannot be read."""
+    try:
+        return list(http.get(jobs_path(namespace, "federatedsites")).get("items") or ())
+    except ApiError as error:
+        if error.code != 404:
+            raise
+        raise CommandError("this cluster has no FederatedSites; update FedCore's CRDs", error.exit_code) from None
+
+
+def admitted_sites(http: Http, namespace: str, now: datetime) -> list[str]:
+    """Return the names of the sites that may take part in jobs. Raises like `read_sites`."""
+    return [
+        one["metadata"]["name"] for one in read_sites(http, namespace) if _state(SiteSpec.model_validate(one["spec"]), now) == "admitted"
+    ]
+
+
 def list_sites(http: Http, namespace: str, now: datetime) -> str:
-    """Return the table, and below it what sites refuse.
+    """Return the table, and below it what sites refuse, and their notes.
 
     Raises
     ------
     CommandError
         The sites or jobs cannot be read.
     """
-    try:
-        sites = http.get(jobs_path(namespace, "federatedsites")).get("items") or []
-    except ApiError as error:
-        if error.code != 404:
-            raise
-        raise CommandError("this cluster has no FederatedSites; update FedCore's CRDs", error.exit_code) from None
+    sites = read_sites(http, namespace)
     if not sites:
         return f"Namespace {namespace} has no FederatedSites."
     jobs = http.get(jobs_path(namespace)).get("items") or []
@@ -43,6 +56,7 @@ def list_sites(http: Http, namespace: str, now: datetime) -> str:
         state = _state(SiteSpec.model_validate(raw["spec"]), now)
         rows.append((name, state, seen, one_line(status.version) or "-", ", ".join(_workers(name, jobs)) or "-"))
         refusals += [f"{name} refuses {refused.job}: {one_line(refused.reason)}" for refused in status.refused]
+        refusals += [f"{one.job}: {describe_note(name, one_line(one.note))}" for one in status.notes]
     return "\n".join([align(rows), *refusals])
 
 

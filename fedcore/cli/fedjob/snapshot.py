@@ -14,7 +14,8 @@ from fedcore.cli.fedjob.origin import Origin, read_origin
 from fedcore.cli.fedjob.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.summary import End
-from fedcore.spec import Quorum, Status, parse_indexes
+from fedcore.spec import Quorum, Site, Status, parse_indexes
+from fedcore.spec.models import Workers
 from fedcore.spec.quorum import required
 from fedcore.spec.times import parse_time
 
@@ -76,6 +77,8 @@ class Snapshot:
     pods: tuple[PodSummary, ...]
     events: tuple[ReportedEvent, ...]
     """Oldest first."""
+    sites: Mapping[str, str] | None = None
+    """The name to show for each worker that belongs to a site."""
 
     @property
     def required(self) -> int:
@@ -149,6 +152,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     ours = re.compile(rf"FederatedJob/{re.escape(metadata['name'])}|Pod/{re.escape(metadata['name'])}-(coordinator|worker-\d+)-\d+")
     reported = [one for one in map(_parse_event, events) if ours.fullmatch(one.about) and (one.at is None or one.at >= created)]
     status = _status(job.get("status"))
+    sites = tuple(Site.model_construct(name=one["name"], indexes=one["indexes"]) for one in workers.get("sites") or ())
     return Snapshot(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -167,12 +171,12 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
             percent=int(quorum.get("percent", 75)),
             min_workers=int(quorum.get("minWorkers", 1)),
             round_timeout_seconds=int(quorum.get("roundTimeoutSeconds", 600)),
-            loss_grace_period_seconds=int(quorum.get("lossGracePeriodSeconds", 900)),
+            loss_grace_period_seconds=int(quorum.get("lossGracePeriodSeconds", 7 * 86_400 if sites else 900)),
         ),
         keeps_state=_keeps_state(workers),
         worker_restarts=int(workers.get("maxRestartsPerWorker", 3)),
         coordinator_restarts=int(coordinator.get("maxRestarts", 3)),
-        startup_deadline=int(spec.get("startupDeadlineSeconds", 1800)),
+        startup_deadline=int(spec.get("startupDeadlineSeconds", 0 if sites else 1800)),
         active_deadline=spec.get("activeDeadlineSeconds"),
         claim=status.checkpoint_claim or "",
         url=status.checkpoint_url or str(checkpoint.get("url") or ""),
@@ -181,6 +185,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),
         events=tuple(sorted(reported, key=lambda one: one.at or created)),
+        sites=Workers.model_construct(replicas=int(workers.get("replicas") or 1), sites=sites).site_names or None,
     )
 
 

@@ -23,10 +23,12 @@ from fedcore.protocol.events import (
     RoundOpened,
     RunFinished,
     RunStarted,
+    SiteReported,
     SpecChanged,
     VersionEvaluated,
     WorkerExited,
     WorkerGaveUp,
+    WorkerLeft,
     WorkerRegistered,
     WorkerStarting,
     WorkersWaiting,
@@ -34,6 +36,8 @@ from fedcore.protocol.events import (
     WorkerWaiting,
 )
 from fedcore.protocol.reasons import EndReason, Outcome
+from fedcore.protocol.run_files import worker_name
+from fedcore.spec import parse_indexes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,7 +58,7 @@ def events_between(before: Snapshot | None, after: Snapshot, now: datetime) -> l
     """Return the events between two snapshots. Without a first one, they describe the current state."""
     return [
         event if "time" in event.model_fields_set else event.model_copy(update={"time": now})
-        for part in (_start, _size, _ends, _workers, _rounds, _quorum, _status, _operator_events, _end)
+        for part in (_start, _size, _ends, _workers, _sites, _rounds, _quorum, _status, _operator_events, _end)
         for event in part(before, after)
     ]
 
@@ -84,14 +88,29 @@ def current_reason(snapshot: Snapshot) -> tuple[str, str]:
 
 def _start(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     if before is None:
-        evaluators = after.evaluators or None
-        yield RunStarted(job=after.name, workers=after.replicas, required=after.required, rounds=after.rounds, evaluators=evaluators)
+        yield RunStarted(job=after.name, evaluators=after.evaluators or None, **_size_of(after))
 
 
 def _size(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    size = {"workers": after.replicas, "required": after.required, "rounds": after.rounds}
-    if before is not None and size != {"workers": before.replicas, "required": before.required, "rounds": before.rounds}:
-        yield SpecChanged(**size)
+    if before is not None and _size_of(before) != _size_of(after):
+        yield SpecChanged(**_size_of(after))
+
+
+def _size_of(job: Snapshot) -> dict[str, Any]:
+    return {"workers": job.replicas, "required": job.required, "rounds": job.rounds, **({"sites": job.sites} if job.sites else {})}
+
+
+def _sites(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
+    """Yield the changes of the sites' workers, which have no pods, and what the sites have said."""
+    progress, earlier = after.status.progress, None if before is None else before.status.progress
+    if progress is None:
+        return
+    live, was_live = (parse_indexes(one.sites) if one is not None and one.sites else frozenset() for one in (progress, earlier))
+    yield from (WorkerRegistered(worker=worker_name(index), attempt=1, kind="new") for index in sorted(live - was_live))
+    yield from (WorkerLeft(worker=worker_name(index), reason="it is not connected") for index in sorted(was_live - live) if not after.end)
+    for one in progress.site_reports:
+        if earlier is None or one not in earlier.site_reports:
+            yield SiteReported(site=one.site, reason=one.reason, note=one.note)
 
 
 def _ends(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:

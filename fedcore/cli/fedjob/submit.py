@@ -13,10 +13,13 @@ import secrets
 import sys
 import time
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+import typer
 import yaml
 
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
 from fedcore.cli.fedjob.errors import UNREACHABLE, USAGE, CommandError
@@ -24,16 +27,21 @@ from fedcore.cli.fedjob.origin import ORIGIN_ANNOTATION, Origin
 from fedcore.cli.fedjob.resume import next_resume_count, wait_until_continued
 from fedcore.cli.fedjob.snapshot import take_snapshot
 from fedcore.cli.fedjob.watcher import JobSource
+from fedcore.hub.submission import assign_sites, check_code, check_for_sites, find_data_files, has_task
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.protocol.reasons import EndReason
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
+from fedcore.sites.job_code import check_reviewable
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job
 from fedcore.spec.models import ProjectSpec
+from fedcore.tasks.disclosure import ANALYSES
+from fedcore.tasks.entrypoint_check import check_entrypoint
+from fedcore.tasks.task import Context
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from fedcore.cli.fedjob.api_client import Http
@@ -41,6 +49,7 @@ if TYPE_CHECKING:
     from fedcore.cli.fedjob.snapshot import Snapshot
     from fedcore.shipping.archive import ProjectArchive
     from fedcore.spec import Spec
+    from fedcore.spec.loading import Draft
 
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in base64, and that may have 256 KiB."""
@@ -63,6 +72,8 @@ class SubmitOptions:
     image: str | None = None
     assignments: tuple[tuple[str, str], ...] = ()
     """Path and value of each ``--set``. The other options take precedence."""
+    sites: tuple[str, ...] = ()
+    validation_sites: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +109,11 @@ class Submission:
         return "---\n".join(map(dump_yaml, (*self.config_maps, self.job)))
 
 
-def prepare(path: Path, options: SubmitOptions) -> Submission:
+def prepare(path: Path, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None = None) -> Submission:
     """Return the objects for a folder with a job.yaml, or for a job file and its folder. Say on stderr what is shipped.
 
-    The project's code is not imported, because its packages may be installed only on the cluster.
+    The project's code is not imported, because its packages may be installed only on the cluster. ``find_sites`` returns the admitted
+    sites of a namespace, and is called only for a study. Without it, those in ``options`` count as admitted.
 
     Raises
     ------
@@ -120,12 +132,15 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
     given = {"metadata.name": options.name, "metadata.namespace": options.namespace, "spec.workers.image": options.image}
     try:
         draft = read_job(file, [*options.assignments, *((field, value) for field, value in given.items() if value is not None)])
+        sites = _choose_sites(draft, options, find_sites)
         spec = check_draft(draft).spec
         archive = pack(folder, _files(folder, file.name))
         _check_shipped(spec, folder, archive)
         job = draft.data
         config_maps = _config_maps(job["metadata"], archive)
-        project = {"configMaps": [one["metadata"]["name"] for one in config_maps], "sha256": archive.sha256}
+        project: dict[str, Any] = {"configMaps": [one["metadata"]["name"] for one in config_maps], "sha256": archive.sha256}
+        if spec.workers.sites and _prepare_offer(draft, spec, folder, archive):
+            project["forSites"] = True
         requirements = read_requirements(file.parent)
         job["spec"]["project"] = project | ({"requirements": requirements} if requirements else {})
         parse_job(job, str(file))
@@ -135,21 +150,62 @@ def prepare(path: Path, options: SubmitOptions) -> Submission:
         raise CommandError(str(error), USAGE) from None
     except OSError as error:
         raise CommandError(f"cannot read {error.filename}: {error.strerror}", USAGE) from None
-    _say(f"shipping {count(len(archive.names), 'file')} in {len(archive.data) / 2**10:.1f} KiB: {first_names(archive.names, 12)}")
+    if archive.names:
+        _say(f"shipping {count(len(archive.names), 'file')} in {len(archive.data) / 2**10:.1f} KiB: {first_names(archive.names, 12)}")
     if archive.secrets:
         _say(f"note: left out, because they look like credentials: {', '.join(archive.secrets)}; mount a Secret with workers.data instead")
     if spec.workers.sites:
-        _say("note: sites do not get the project; each installs and approves its own copy")
+        files = "they get these files to review" if "forSites" in project else "they get no files, since the task is built in or installed"
+        _say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}; {files}")
+    if "forSites" in project and (data := find_data_files(archive.names)):
+        _say(f"warning: these look like data: {first_names(data, 12)}; files that are named in .fedcoreignore stay here")
+        if sys.stdin.isatty() and sys.stderr.isatty() and not typer.confirm("Send them to the sites?", err=True):
+            raise CommandError("nothing was submitted", USAGE)
     if sum(isinstance(node, yaml.MappingNode) for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)) > 1:
         _say(f"note: only the FederatedJob of {file} is submitted; apply its other objects with kubectl")
     origin = Origin(path=str(folder if path.is_dir() else folder / file.name), image=options.image, assignments=options.assignments)
-    return Submission(job, config_maps, origin)
+    return Submission(job, config_maps, origin.model_copy(update={"sites": sites, "validation_sites": options.validation_sites}))
+
+
+def _choose_sites(draft: Draft, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None) -> tuple[str, ...]:
+    """Give a study its sites, unless it lists them. Return those that were chosen to train."""
+    named = [*options.sites, *options.validation_sites]
+    match draft.data:
+        case {"spec": {"workers": {"sites": [_, *_]}}}:
+            known: Sequence[str] = ()
+        case {"metadata": dict(metadata), "spec": dict(spec)} if named or spec.get("study") is not None:
+            known = named if find_sites is None else find_sites(metadata.get("namespace"))
+            if find_sites is None and not options.sites:
+                raise CommandError("--dry-run does not ask the cluster for its sites; name them with --sites", USAGE)
+            if not known:
+                advice = "choose another one with -n, run `kubectl fedjob invite`, or remove spec.study to train in pods"
+                raise CommandError(f"the namespace has no admitted sites; {advice}", USAGE)
+        case _:
+            return ()
+    assign_sites(draft, known, options.sites, options.validation_sites)
+    return options.sites or tuple(sorted(set(known) - set(options.validation_sites)))
+
+
+def _prepare_offer(draft: Draft, spec: Spec, folder: Path, archive: ProjectArchive) -> bool:
+    """Pin a job's start file, and refuse what its sites would. Return whether they get the archive."""
+    entrypoint, weights, for_sites = spec.task.worker_entrypoint, spec.task.initial_weights, has_task(spec, archive.names)
+    if weights is not None and not posixpath.isabs(weights) and spec.task.initial_weights_sha256 is None:
+        draft.data["spec"]["task"]["initialWeightsSha256"] = hash_file(folder / weights)
+    check_for_sites(draft, archive.names if for_sites else ())
+    if for_sites:
+        check_reviewable(archive.data)
+        check_code(entrypoint, folder, archive.names)
+    elif entrypoint.startswith(ANALYSES) and all(map(find_spec, ("formulaic", "polars"))):  # the extra `tables` may be only on the cluster
+        context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
+        if wrong := check_entrypoint(entrypoint, context=context):
+            raise ProjectError(wrong)
+    return for_sites
 
 
 def _files(folder: Path, job_file: str) -> list[Path]:
     """Return the files to ship. Without the job file, a change of ``rounds`` keeps the digest, so it can be applied to a running job."""
     try:
-        return [path for path in project_files(folder) if path != folder / job_file]
+        return [path for path in project_files(folder) if path not in {folder / job_file, folder / "job.yaml"}]
     except ValueError as error:
         raise ProjectError(str(error)) from error
 

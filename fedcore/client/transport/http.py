@@ -154,6 +154,7 @@ class HttpClient:
         wait_seconds: float = 0.0,
         answer_seconds: float = _ANSWER_SECONDS,
         interruptible: bool = False,
+        max_bytes: int = MAX_ANSWER_BYTES,
     ) -> Any:
         """Make an XML-RPC call and return its result.
 
@@ -167,6 +168,8 @@ class HttpClient:
             Additional time to wait for the response.
         interruptible : bool
             Whether `interrupt` cancels the call.
+        max_bytes : int
+            Maximum size of the response.
 
         Raises
         ------
@@ -184,7 +187,7 @@ class HttpClient:
 
         try:
             response = self._exchange(send, wait_seconds + answer_seconds)
-            answer = self._read(response)
+            answer = self._read(response, max_bytes)
         finally:
             if interruptible:
                 with self._lock:
@@ -397,12 +400,12 @@ class HttpClient:
     def _path(self, path: str) -> str:
         return self._url.path.rstrip("/") + path
 
-    def _read(self, response: http.client.HTTPResponse) -> bytes:
+    def _read(self, response: http.client.HTTPResponse, max_bytes: int = MAX_ANSWER_BYTES) -> bytes:
         try:
-            body = response.read(MAX_ANSWER_BYTES + 1)
-            if len(body) > MAX_ANSWER_BYTES:
+            body = response.read(max_bytes + 1)
+            if len(body) > max_bytes:
                 self.disconnect()
-                raise HttpStatusError(response.status, f"the response is longer than {MAX_ANSWER_BYTES} bytes")
+                raise HttpStatusError(response.status, f"the response is longer than {max_bytes} bytes")
             if response.length:  # `read` with a size does not complain
                 raise http.client.IncompleteRead(body, response.length)
         except (OSError, http.client.HTTPException) as error:

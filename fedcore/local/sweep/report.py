@@ -28,7 +28,7 @@ def write_tables(path: Path, results: SweepResults) -> None:
 
 
 def write_page(path: Path, results: SweepResults) -> Path:
-    """Write the plots and the page, and return the page's path. Requires matplotlib and jinja2."""
+    """Write the plots and the page, and return the page's path. Requires matplotlib."""
     from fedcore.local.sweep.plot import CAPTION, draw_curves
     from fedcore.reporting.html_page import Page, Section, Table, number, picture, render
 

@@ -40,7 +40,9 @@ class RegressionSettings:
     def disclosure(self) -> Disclosure:
         """What the job reveals about a site's records."""
         columns = tuple(dict.fromkeys(name for formula in self.formulas.values() for name in formula.columns()))
-        return Disclosure("detailed", columns, _SURVIVAL_COUNTS) if "curves" in self.formulas else Disclosure("aggregate", columns)
+        if "curves" in self.formulas:
+            return Disclosure("detailed", columns, _SURVIVAL_COUNTS, has_metrics=False)
+        return Disclosure("aggregate", columns, has_metrics=False)
 
 
 def read_settings(values: Mapping[str, str]) -> RegressionSettings:

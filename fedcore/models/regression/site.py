@@ -63,6 +63,11 @@ class RegressionTask:
             subgroups = [(name, np.flatnonzero(used.is_complete)[members]) for name, members in used.subgroups()]
             releases.wait_for(Release.of_rows(title, context.data_dir, table, self._limits, columns, subgroups=subgroups), context.log)
 
+    def check_data(self) -> None:
+        """Raise the `DeclinedError` with which every request would be answered, if there is one."""
+        if self._refusal:
+            raise DeclinedError(self._refusal)
+
     def samples(self) -> int:
         """Return the number of complete rows, which a dataset's ``minSamples`` limits. If the site will decline, count all rows."""
         return min((rows.count for rows in self._rows.values()), default=max(1, len(self._table)))
@@ -139,8 +144,7 @@ class RegressionTask:
         return self._reply(rows, counts=counts)
 
     def _complete(self, part: object) -> CompleteRows:
-        if self._refusal:
-            raise DeclinedError(self._refusal)
+        self.check_data()
         if not isinstance(part, str) or part not in self._rows:
             raise DeclinedError("the job's parameters do not include what is requested")
         return self._rows[part]

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from fedcore.reporting.history import RunHistory
+    from fedcore.reporting.model import ModelPlot
 
-__all__ = ["PLOTS", "draw", "draw_compared", "picture"]
+__all__ = ["PLOTS", "draw", "draw_compared", "draw_models", "picture"]
 
 PLOTS: dict[str, Callable[[RunHistory], Figure | None]] = {
     "round_trip": heatmaps.round_trip,
@@ -35,9 +36,15 @@ _MAX_COMPARED_METRICS = 6
 
 def draw(history: RunHistory) -> dict[str, dict[str, bytes]]:
     """Return all plots for which there is data, by name, each as ``png`` and ``svg``."""
+    of_model = draw_models(model_plots(history, PLOTS))
     with style.styled():
-        of_model = {name: picture(draw_model(plot)) for name, plot in model_plots(history, PLOTS).items()}
         return of_model | {name: picture(figure) for name, make in PLOTS.items() if (figure := make(history)) is not None}
+
+
+def draw_models(plots: Mapping[str, ModelPlot]) -> dict[str, dict[str, bytes]]:
+    """Return the plots of the model, as in `draw`."""
+    with style.styled():
+        return {name: picture(draw_model(plot)) for name, plot in plots.items()}
 
 
 def draw_compared(histories: Mapping[str, RunHistory]) -> dict[str, dict[str, bytes]]:

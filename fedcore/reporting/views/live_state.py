@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import count
+from fedcore._util.text import count, printable
 from fedcore.protocol.events import (
     CoordinatorExited,
     CoordinatorResumed,
@@ -23,6 +23,8 @@ from fedcore.protocol.events import (
     RoundOpened,
     RoundProgressed,
     RunFinished,
+    RunStarted,
+    SiteReported,
     SpecChanged,
     TaskSent,
     TaskSuperseded,
@@ -40,18 +42,20 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import Outcome, Result
 from fedcore.protocol.run_files import worker_name
+from fedcore.reporting.summary import describe_note
 from fedcore.reporting.views.explanations import EXIT_CODES
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
     from datetime import datetime
 
     from fedcore.spec import Quorum, Simulation
 
 _REMEMBERED_ROUNDS = 5
 _STARTING = "starting"
+_NOT_CONNECTED = "it has not connected yet"
 
 
 class WorkerState(IntEnum):
@@ -96,6 +100,14 @@ class WorkerStatus:
     attempt: int = 0
     """The worker's latest registered incarnation. A supervisor may still report the exit of an older one."""
     evaluates_only: bool = False
+    is_absent: bool = True
+    site: str = ""
+    """Its name as a site's worker (`fedcore.spec.models.Workers.display_name`), or empty."""
+
+    @property
+    def label(self) -> str:
+        """The name to show."""
+        return self.site or self.name
 
     def work(self, now: datetime) -> list[str]:
         """Return the duration and size of the latest task and the privacy budget spent, where known. Empty if the worker is missing."""
@@ -137,6 +149,8 @@ class LiveState:
     """In the current round."""
     registered: WorkerState = WorkerState.IDLE
     """State of a registered worker without a task. On a cluster it is READY, because tasks are unknown there."""
+    notes: dict[str, str] = field(default_factory=dict)
+    """The latest note of each site."""
     _openings: deque[tuple[int, datetime]] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_ROUNDS + 1))
     _share: float = 0.0
     """Fraction of the current round's simulated clients that have finished training."""
@@ -166,6 +180,10 @@ class LiveState:
             self._feed_worker(event, self.workers.setdefault(name, WorkerStatus(name)))
             return
         match event:
+            case RunStarted():
+                self._name_sites(event.sites or {})
+            case SiteReported():
+                self._hear_site(event)
             case CoordinatorResumed():
                 self.status = "resumed"
             case CoordinatorExited():
@@ -200,7 +218,25 @@ class LiveState:
             case _:
                 pass
 
+    def _name_sites(self, names: Mapping[str, str]) -> None:
+        for worker in self.workers.values():
+            worker.site = names.get(worker.name, "")
+            if worker.site and worker.note == _STARTING:
+                worker.note = _NOT_CONNECTED
+
+    def _hear_site(self, event: SiteReported) -> None:
+        self.notes[event.site] = event.note
+        for worker in self.workers.values():
+            if worker.site.partition(" ")[0] == event.site and (worker.state is WorkerState.WAITING or (event.reason and worker.is_absent)):
+                worker.state, worker.note = WorkerState.WAITING, printable(event.reason) or _STARTING
+
+    def site_notes(self) -> list[str]:
+        """Return a sentence for each site that has sent a note."""
+        return [describe_note(site, note) for site, note in self.notes.items() if note]
+
     def _feed_worker(self, event: Event, worker: WorkerStatus) -> None:
+        if isinstance(event, WorkerRegistered | WorkerLeft | WorkerLost):
+            worker.is_absent = not isinstance(event, WorkerRegistered)
         match event:
             case TaskSent():
                 worker.state, worker.since, worker.epochs = WorkerState.TRAINING, event.time, event.epochs
@@ -261,9 +297,10 @@ class LiveState:
         for worker in self.workers.values():
             if worker.state <= WorkerState.WAITING and worker.note != _STARTING:
                 if absent:
-                    yield f"{worker.name} is missing: {worker.note}"
+                    yield f"{worker.label} is missing: {worker.note}"
             elif worker.late_in is not None and worker.late_in >= self.completed:
-                yield f"{worker.name} was late in round {worker.late_in}{self._late(worker)}"
+                yield f"{worker.label} was late in round {worker.late_in}{self._late(worker)}"
+        yield from self.site_notes()
 
     def _late(self, worker: WorkerStatus) -> str:
         """Explain why a worker was late, if known."""
@@ -317,6 +354,7 @@ class LiveState:
         self.rounds, self.required = event.rounds, event.required
         declared = {f"worker-{index}": WorkerStatus(f"worker-{index}") for index in range(event.workers)}
         self.workers = {name: self.workers.get(name, new) for name, new in declared.items()}
+        self._name_sites(event.sites or {})
 
     def _receive_update(self, event: UpdateReceived, worker: WorkerStatus) -> None:
         worker.epsilon = event.epsilon or worker.epsilon

@@ -94,7 +94,7 @@ def render(state: LiveState, header: str, now: datetime, width: int) -> Renderab
         lines.append(Text(others, style="dim", overflow="ellipsis", no_wrap=True))
     if warning := state.warning(now):
         lines.append(Text(warning, style="yellow"))
-    return Group(*lines, _workers(state, now, width))
+    return Group(*lines, _workers(state, now, width), *(Text(note, style="yellow") for note in state.site_notes()))
 
 
 def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
@@ -125,21 +125,22 @@ def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
     shown = state.shown(_SHOWN_WORKERS, now)
     columns = 2 if width >= _TWO_COLUMNS_WIDTH else 1
     height = -(-len(shown) // columns)
+    name_width = max([11, *(len(worker.site) for worker in shown)])
     table = Table.grid(padding=(0, 2))
     for _ in range(columns):
         table.add_column(no_wrap=True)
         table.add_column()
     for number in range(height):
-        table.add_row(*(cell for worker in shown[number::height] for cell in _worker(worker, now)))
+        table.add_row(*(cell for worker in shown[number::height] for cell in _worker(worker, now, name_width)))
     if len(state.workers) > len(shown):
         table.add_row(Text(f"  and {len(state.workers) - len(shown)} more", style="dim"))
     return table
 
 
-def _worker(worker: WorkerStatus, now: datetime) -> tuple[Text, Text]:
+def _worker(worker: WorkerStatus, now: datetime, name_width: int) -> tuple[Text, Text]:
     """Return a worker's name, state and note. The note wraps in its own column."""
     sign, label, color = SIGNS[worker.state]
-    name = Text(f"  {worker.name:<11} ").append(f"{sign} {label:<8}", style=color)
+    name = Text(f"  {worker.label:<{name_width}} ").append(f"{sign} {label:<8}", style=color)
     if worker.state <= WorkerState.WAITING:
         return name, Text(worker.note)
     text = Text(" ".join(part.rjust(width) for part, width in zip(worker.work(now), (8, 12, 13), strict=False)))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fedcore._util.text import printable
 from fedcore.protocol.events import Event, RoundClosed, RunFinished, SpecChanged, VersionEvaluated, WorkerRegistered
+from fedcore.reporting.site_names import SiteNames
 from fedcore.spec.main_metric import TRAIN_PREFIX, leading_metric, main_first
 
 if TYPE_CHECKING:
@@ -55,10 +56,12 @@ class PlainView:
         self._json = log_format == "json"
         self._rounds = rounds
         self._extras = extras
+        self._names = SiteNames()
         self._evaluations: dict[str, Any] = {}
 
     def event(self, event: Event) -> None:
         """Write an event, if it is important or ``verbose`` is set."""
+        event = event if self._json else self._names.apply(event)
         if isinstance(event, SpecChanged):
             self._rounds = event.rounds
         if isinstance(event, VersionEvaluated):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
@@ -54,15 +53,14 @@ class SiteComparison(BaseModel):
         return missing + ([] if self.scores else ["This site has no validation data."])
 
     def write(self, state_dir: Path) -> None:
-        """Write the file, and the page if jinja2 is installed. An error is only logged, because the job's result does not depend on it."""
+        """Write the file and the page. An error is only logged, because the job's result does not depend on it."""
         from fedcore.reporting.html_page import Page, render
 
         path = state_dir / COMPARISON
         try:
             write_atomically(path, self.model_dump_json(indent=1), mode=0o600)
-            if find_spec("jinja2") is not None:
-                page = Page(f"{self.site}: did taking part pay off?", f"Did {self.site} gain?", notes=self.notes, lead=self.tables())
-                write_atomically(path := path.with_suffix(".html"), render(page), mode=0o600)
+            page = Page(f"{self.site}: did taking part pay off?", f"Did {self.site} gain?", notes=self.notes, lead=self.tables())
+            write_atomically(path := path.with_suffix(".html"), render(page), mode=0o600)
         except OSError as error:
             log_event("comparison_not_written", at="warning", error=str(error))
         else:

@@ -34,7 +34,7 @@ _KEYS = {"offer", "encrypted_shares", "shares_signature", "signature", "shares",
 SUM_ANSWER = frozenset({*_KEYS, "cohort", "members", "coarse", "unable", "metric_weights", "metrics", "statistics", "exponents"})
 """``metrics`` and ``statistics`` are masked, and ``exponents`` are the largest among all members."""
 
-SITE_REPORT = frozenset({"version", "refused", "code"})
+SITE_REPORT = frozenset({"version", "states", "notes", "refused", "code"})
 
 
 def only(message: _Message, fields: Collection[str]) -> _Message:

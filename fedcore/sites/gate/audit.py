@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 AUDIT = "audit.jsonl"
 SMALL_BYTES = 8192
 """Requests and replies up to this size are recorded whole."""
-_Decision: TypeAlias = Literal["approved", "contested", "ended", "paused", "refused", "waiting"]
+_Decision: TypeAlias = Literal["approved", "contested", "declined", "ended", "paused", "refused", "told", "waiting"]
 AuditEvent: TypeAlias = _Decision | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
 
 

@@ -159,6 +159,9 @@ class PolicyGate(Gate):
         if (rule := self._policy.rule(options.job)) is None:
             raise self._refusal(f"the policy does not name the job {options.job}")
         self._rule, own_files = rule, list(self._policy.own_files)
+        if rule.approved is not None and rule.approved.from_hub:
+            self.code_sha256 = rule.code_sha256 or ""
+            return
         if rule.approved is None:  # otherwise `fedcore site run` has listed them, and both must get the same checksum
             own_files += [value for name, value in options if isinstance(value, Path) and name != "job_dir"]
         try:
@@ -184,6 +187,7 @@ class PolicyGate(Gate):
             "joined",
             dataset=grant.name,
             disclosure=grant.disclosure.level,
+            columns=grant.disclosure.columns,
             terms=welcome.model_dump(mode="json", exclude_none=True, exclude={"session"}),
         )
         return welcome, options

@@ -11,7 +11,7 @@ from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
-from fedcore.spec.status import MISSING_CHARS, BestRound, MetricValue, MissingWorkers, ProgressStatus, RecentRound, SlowWorker
+from fedcore.spec.status import MISSING_CHARS, BestRound, MetricValue, MissingWorkers, ProgressStatus, RecentRound, SiteMessage, SlowWorker
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -138,6 +138,10 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         missing=tuple(
             MissingWorkers(workers=one_line(one.workers)[:MISSING_CHARS], reason=one_line(one.reason)[:MISSING_CHARS])
             for one in progress.missing
+        ),
+        site_reports=tuple(
+            SiteMessage(site=one_line(one.site)[:45], reason=one_line(one.reason)[:MISSING_CHARS], note=one_line(one.note)[:MISSING_CHARS])
+            for one in progress.site_reports
         ),
         observed_time=poll.at,
     )

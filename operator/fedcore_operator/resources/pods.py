@@ -114,7 +114,7 @@ def coordinator_pod(job: Job, settings: OperatorSettings, images: Images, attemp
         "volumes": volumes,
     }
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
-    if shipped_weights(job) is not None:
+    if shipped_weights(job) is not None or (job.spec.project is not None and job.spec.project.for_sites):
         pod = add_project(job, settings, pod, str(Role.COORDINATOR), runs_code=False)
     if job.spec.strategy is not None:
         pod = add_project(job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY)

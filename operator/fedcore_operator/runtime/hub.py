@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from dataclasses import asdict
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -26,11 +26,12 @@ from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
+from fedcore.protocol.reasons import Phase
 from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 from fedcore.sites.code_reports import CodeReports
-from fedcore.sites.offers import DELIVERING, Offer, SiteReport, sign_offers
+from fedcore.sites.offers import DELIVERING, QUEUED, Offer, OfferedProject, SiteReport, sign_offers
 from fedcore.spec import KIND
-from fedcore.spec.federated_site import SITE_KIND, RefusedJob, SiteStatus, admitted
+from fedcore.spec.federated_site import MAX_NOTES, SITE_KIND, RefusedJob, SiteNote, SiteStatus, admitted
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, parse_job, parse_site, with_sites
 from fedcore_operator.api.settings import HubSettings
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from fedcore.protocol.xmlrpc import MethodCall
+    from fedcore.spec import Spec
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
 
 _EXIT_USAGE = 2
@@ -52,6 +54,10 @@ _CHECK_SECONDS = 10.0
 """How often to look for renewed certificates."""
 _MAX_CALL_BYTES = 512 * 1024
 """A site may report its reasons for refusing up to a thousand jobs."""
+_FRESH = timedelta(seconds=15)
+"""After this long without a report, a site may be talking to another replica."""
+_ENDED_FOR = timedelta(days=30)
+"""How long sites can learn how a job has ended."""
 _T = TypeVar("_T")
 
 
@@ -144,6 +150,8 @@ class Hub:
         self._written: dict[JobKey, SiteStatus] = {}
         self._code: dict[str, CodeReports] = {}
         """By the UID of the job."""
+        self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
+        """Whether a site is ready and when it said so, by the UID of the job and the name of the site."""
         self._notes: set[asyncio.Task[None]] = set()
 
     def application(self) -> web.Application:
@@ -195,39 +203,49 @@ class Hub:
     def _offers(self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport) -> Iterable[Offer]:
         now = datetime.now(UTC)
         self._code = {job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()}
-        for key, job in self.jobs.items():
-            known = self.sites.get(JobKey(key.namespace, name))
-            delivery = job.status.delivery
-            for named in job.spec.workers.sites:
-                if named.name != name or (delivery is not None and name not in delivery.serving):
-                    continue
-                site = admitted(named, {} if known is None else {name: known}, now)
-                if not site.suspended and is_proven(site.public_key):
-                    known_here = {
-                        one.name: found for one in job.spec.workers.sites if (found := self.sites.get(JobKey(key.namespace, one.name)))
-                    }
-                    spec = with_sites(job, known_here, job.status.coordinator.public_key, now).spec
-                    yield Offer.of(
-                        spec,
-                        site,
-                        uid=job.uid,
-                        name=job.name,
-                        namespace=job.namespace,
-                        path=f"/jobs/{job.namespace}/{job.name}",
-                        coordinator_key=job.status.coordinator.public_key,
-                        code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
-                        phase=job.status.phase if delivery is None else DELIVERING,
-                        restarts=0 if job.status.continuation is None else job.status.continuation.count,
-                    )
+        self._ready = {uid: self._ready.get(uid, {}) for uid in self._code}
+        for job in self.jobs.values():
+            names = [one.name for one in job.spec.workers.sites]
+            if name not in names or not (phase := _phase_for(job, name, report, now)):
+                continue
+            known = {one: found for one in names if (found := self.sites.get(JobKey(job.namespace, one)))}
+            site = admitted(job.spec.workers.sites[names.index(name)], known, now)
+            if site.suspended or not is_proven(site.public_key):
+                continue
+            self._ready[job.uid][name] = report.states.get(job.uid) == "ready", now
+            spec, project = with_sites(job, known, job.status.coordinator.public_key, now).spec, job.spec.project
+            yield Offer.of(
+                spec,
+                site,
+                uid=job.uid,
+                name=job.name,
+                namespace=job.namespace,
+                path=f"/jobs/{job.namespace}/{job.name}",
+                coordinator_key=job.status.coordinator.public_key,
+                project=OfferedProject(sha256=project.sha256, requirements=project.requirements) if project and project.for_sites else None,
+                code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
+                submitted=job.created_at.timestamp(),
+                pending=() if is_finished(job.status) else self._pending(job, spec, now),
+                phase=phase,
+                restarts=0 if job.status.continuation is None else job.status.continuation.count,
+            )
+
+    def _pending(self, job: Job, spec: Spec, now: datetime) -> tuple[str, ...]:
+        """Return the sites that are not ready, according to their reports to this replica, or else to the coordinator."""
+        progress = job.status.progress
+        ready = {} if progress is None else {one.site: not one.reason for one in progress.site_reports}
+        ready |= {name: is_ready for name, (is_ready, at) in self._ready[job.uid].items() if now - at < _FRESH}
+        return tuple(site.name for site in spec.workers.sites if not (site.suspended or ready.get(site.name)))
 
     async def _note(self, home: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
         """Write the site's report to its FederatedSite, at most once a minute if nothing has changed."""
-        mine = [offer for offer in offers if offer.namespace == home.namespace]
+        mine = [offer for offer in offers if offer.namespace == home.namespace and offer.phase not in {Phase.SUCCEEDED, Phase.FAILED}]
         status = SiteStatus(
             last_seen=datetime.now(UTC).replace(second=0),
             version=report.version,
             jobs=tuple(offer.name for offer in mine if offer.uid not in report.refused),
             refused=tuple(RefusedJob(job=offer.name, reason=report.refused[offer.uid]) for offer in mine if offer.uid in report.refused),
+            notes=tuple(SiteNote(job=offer.name, note=note) for offer in mine if (note := report.notes.get(offer.uid)))[:MAX_NOTES],
         )
         if self._written.get(home) == status:
             return
@@ -238,12 +256,24 @@ class Hub:
             log_event("site_status_unwritten", at="warning", site=home.name, error=response.status.message[:256])
 
 
+def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
+    """Return the phase to offer to a site, or "" if the job has ended and the site need not hear of it."""
+    status = job.status
+    if not is_finished(status):
+        return QUEUED if job.spec.suspend else status.phase or "Pending"
+    if status.delivery is not None and site in status.delivery.serving:
+        return DELIVERING
+    if report.states.get(job.uid, "done") == "done":
+        return ""
+    if status.delivery is not None and site in status.delivery.sites and not status.delivery.obstacle:
+        return QUEUED
+    return status.phase if now - (status.completion_time or now) < _ENDED_FOR else ""
+
+
 def _open_job(raw: Mapping[str, Any]) -> Job | None:
-    """Parse a job if sites can take part in it now, or fetch its final model."""
+    """Parse a job if it has sites and has been started."""
     job = parse_job(raw)
-    if not isinstance(job, Job) or job.deleting or job.spec.suspend:
-        return None
-    if is_finished(job.status) and not (job.status.delivery and job.status.delivery.serving):
+    if not isinstance(job, Job) or job.deleting:
         return None
     return job if job.spec.workers.sites and job.status.coordinator.public_key else None
 

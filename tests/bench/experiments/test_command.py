@@ -45,7 +45,7 @@ def test_without_the_report_extra_nothing_starts(invoke, tmp_path, monkeypatch):
     monkeypatch.setattr(command, "find_spec", lambda name: None)
     result = invoke("failures")
     assert result.exit_code == 2
-    assert result.stderr == f"error: matplotlib and jinja2 not installed; {INSTALL_HINT}\n"
+    assert result.stderr == f"error: matplotlib not installed; {INSTALL_HINT}\n"
     assert not list(tmp_path.iterdir())
 
 

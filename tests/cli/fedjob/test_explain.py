@@ -402,5 +402,5 @@ def test_it_names_who_the_coordinator_is_waiting_for():
 def test_it_names_the_sites_that_lack_the_final_model(delivery, words):
     complete = ("Complete", "True", "Completed", "20 rounds")
     text = " ".join(told(job(VALID, complete, delivery={"sites": ["bank", "clinic"], "firstAttempt": 2, **delivery})).split())
-    assert "The final model has not reached bank and clinic" in text
+    assert "The final model or the report has not reached bank and clinic" in text
     assert words in text

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.cli.fedjob.explain import explain
 from fedcore.cli.fedjob.status_events import current_reason, events_between
 from fedcore.cli.fedjob.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
@@ -198,3 +199,14 @@ def test_the_board_of_a_job_on_a_cluster():
     for one in events_between(first, second, NOW):
         board.feed(one)
     assert (board.opened, board.status, list(board.workers)) == (None, "Restarting: it starts", ["worker-0", "worker-1"])
+
+
+def test_sites_are_shown_by_name_with_their_reports():
+    workers = {"replicas": 2, "sites": [{"name": "clinic", "indexes": "0"}, {"name": "bank", "indexes": "1"}]}
+    reports = [{"site": "bank", "reason": "it is waiting for approval", "note": "next week"}]
+    now = snapshot(running(spec={"workers": workers}, progress={"sites": "0", "siteReports": reports}), [up()])
+    state = LiveState.begin(now.rounds, now.replicas, now.quorum)
+    for one in events_between(None, now, NOW):
+        state.feed(one)
+    assert list(state.problems(NOW)) == ["bank is missing: it is waiting for approval", 'bank says: "next week"']
+    assert 'bank says: "next week"' in explain(now, NOW)

@@ -16,11 +16,12 @@ from fedcore.cli.fedjob.explain import explain
 from fedcore.cli.fedjob.origin import ORIGIN_ANNOTATION
 from fedcore.cli.fedjob.submit import SubmitOptions, check_replaceable, continued_spec, prepare, submit
 from fedcore.cli.init import init, templates
-from fedcore.shipping.archive import unpack
+from fedcore.shipping.archive import read_archive, unpack
 from fedcore.spec.loading import parse_job, resolved
 from support.cluster_model import Cluster, Operator
 from support.fedjob_objects import NOW, VALID, last_exit, snapshot
 from support.fedjob_objects import job as stored
+from tests.cluster.places import REPOSITORY
 
 FAILED = ("Failed", "True", "StrategyFailed", "")
 COMPLETE = ("Complete", "True", "Completed", "")
@@ -277,3 +278,35 @@ def test_a_job_file_with_all_defaults_can_be_submitted(project):
     before = parse_job(objects(project)[1], "output")
     (project / "job.yaml").write_text(resolved(project / "job.yaml"))
     assert parse_job(objects(project)[1], "output").model_dump() == before.model_dump()
+
+
+STUDY = REPOSITORY / "examples/heart-study"
+
+
+@pytest.mark.parametrize(("folder", "files"), [pytest.param("statistics", None, marks=pytest.mark.slow), ("network", ["task.py"])])
+def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder, files):
+    submission = prepare(STUDY / folder, SubmitOptions(validation_sites=("b",)), lambda _: ["d", "c", "b", "a"])
+    spec = parse_job(submission.job, "job").spec
+    assert ([site.name for site in spec.workers.sites], spec.workers.evaluators) == (["a", "c", "d", "b"], 1)
+    assert (spec.project.for_sites and list(read_archive(base64.b64decode(submission.config_maps[0]["binaryData"]["archive"])))) == files
+    assert submission.origin.command("job", "study", "--continue").endswith("--sites a,c,d --validation-sites b")
+
+
+@pytest.mark.parametrize(
+    ("options", "find_sites", "message"),
+    [
+        (SubmitOptions(), None, "name them with --sites"),
+        (SubmitOptions(), lambda _: [], "has no admitted sites"),
+        (SubmitOptions(sites=("a", "b", "x")), lambda _: ["a", "b", "c"], "x has not joined"),
+        (SubmitOptions(sites=("a", "b", "c"), assignments=(("spec.study.purpose", " "),)), None, "purpose"),
+    ],
+)
+def test_a_study_is_checked_before_any_site_is_asked(options, find_sites, message):
+    with pytest.raises(CommandError, match=message):
+        prepare(STUDY / "network", options, find_sites)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("folder", "change"), [("network", "entrypoint=task:tusk"), ("regression", "parameters.model=tusk")])
+def test_a_mistake_in_the_task_of_a_study_is_found_at_once(folder, change):
+    assert "tusk" in dry_run(STUDY / folder, "--sites=a,b,c", f"--set=spec.task.{change}", code=2).stderr

@@ -138,7 +138,7 @@ def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
     assert "workers_lost_state" not in run(tmp_path, options | {"rounds": 2}).summary
     shutil.rmtree(tmp_path / "state-1")
     summary = run(tmp_path, options | {"rounds": 4}).summary
-    assert (summary["phase"], summary["workers_lost_state"]) == ("Succeeded", {"worker-1": 2})
+    assert (summary["phase"], summary["workers_lost_state"]) == ("Succeeded", {"site-1" if options else "worker-1": 2})
 
     with closing(event_log.EventLog(run_dir := Path(summary["run_dir"]))) as log:
         ResultWriter(run_dir, log, tmp_path / "message").write(JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0))

@@ -30,6 +30,7 @@ def test_all_fields():
         "recentRounds": [{"round": 6, "seconds": "1.25", "accepted": 4, "required": 3, "late": 0}],
         "slowestWorkers": [{"worker": "worker-2", "round": 6, "seconds": "1.4"}],
         "missing": [],
+        "siteReports": [],
         "observedTime": "2026-11-25T12:00:00Z",
     }
 

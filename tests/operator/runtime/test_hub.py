@@ -117,7 +117,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
         ended["status"]["conditions"] = [end]
         cluster.objects["FederatedJob"] = [
             job("study", "sepsis", "bank", "hospital"), job("study", "stroke", "hospital"), job("study", "other", "bank"), ended,
-            job("study", "paused", "hospital", suspend=True), job("elsewhere", "sepsis", "hospital"),
+            job("elsewhere", "sepsis", "hospital"),
         ]  # fmt: skip
         cluster.objects["FederatedJob"][1]["status"]["continuation"] = {"count": 2, "rounds": 2, "firstAttempt": 3}
         cluster.objects["FederatedSite"] = [site("study", "hospital", hospital), site("elsewhere", "hospital", stranger)]
@@ -136,7 +136,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
         assert (namespace, name, status) == (
             "study",
             "hospital",
-            {"version": "1.2", "jobs": ["sepsis"], "refused": [{"job": "stroke", "reason": "not approved"}]},
+            {"version": "1.2", "jobs": ["sepsis"], "refused": [{"job": "stroke", "reason": "not approved"}], "notes": []},
         )
         assert later[-1][0] == "elsewhere"
 
@@ -216,5 +216,35 @@ def test_a_job_that_has_succeeded_is_offered_only_to_the_sites_that_are_served(k
         async with serving(cluster) as jobs:
             assert [(one.name, one.phase) for one in await jobs("hospital", keys[0])] == [("sepsis", "Delivering")]
             assert await jobs("bank", keys[1]) == ()
+
+    asyncio.run(scenario())
+
+
+def test_an_offer_has_the_study_the_project_and_who_is_pending(keys):
+    async def scenario():
+        cluster, project = Cluster(), {"configMaps": ["part"], "sha256": "0" * 64}
+        shipped = job("study", "shipped", "hospital", "bank", project=project | {"forSites": True}, study={"purpose": "to learn"})
+        installed = job("study", "installed", "hospital", "bank", project=project, suspend=True)
+        installed["status"]["progress"] = {"siteReports": [{"site": "bank"}]}  # the bank talks to another replica
+        cluster.objects["FederatedJob"] = [shipped, installed]
+        cluster.objects["FederatedSite"] = [site("study", "hospital", keys[0]), site("study", "bank", keys[1])]
+        async with serving(cluster) as jobs:
+            first, second = await jobs("hospital", keys[0], states={"study-shipped": "ready"}, notes={"study-shipped": "gladly"})
+        assert (first.purpose, first.project.sha256, first.pending, first.submitted > 0) == ("to learn", "0" * 64, ("bank",), True)
+        assert (second.project, second.pending, second.phase) == (None, ("hospital",), "Queued")
+        assert cluster.statuses[0][2]["notes"] == [{"job": "shipped", "note": "gladly"}]
+
+    asyncio.run(scenario())
+
+
+def test_a_site_learns_how_a_job_that_it_knows_has_ended(keys):
+    async def scenario():
+        cluster, failed = Cluster(), job("study", "sepsis", "hospital", phase="Failed")
+        end = {"type": "Failed", "status": "True", "reason": "QuorumLost", "lastTransitionTime": "2026-11-25T12:00:00Z"}
+        failed["status"]["conditions"] = [end]
+        cluster.objects = {"FederatedJob": [failed], "FederatedSite": [site("study", "hospital", keys[0])]}
+        async with serving(cluster) as jobs:
+            for states, phases in (({}, []), ({"study-sepsis": "waiting"}, ["Failed"]), ({"study-sepsis": "done"}, [])):
+                assert [one.phase for one in await jobs("hospital", keys[0], states=states)] == phases
 
     asyncio.run(scenario())

@@ -102,6 +102,24 @@ spec:
                       maxLength: 1024
                   required: [job, reason]
                 x-kubernetes-list-type: atomic
+              notes:
+                description: The site's notes on its jobs.
+                type: array
+                maxItems: 50
+                items:
+                  description: What a site tells the organizer about a job.
+                  type: object
+                  properties:
+                    job:
+                      description: Name of the job.
+                      type: string
+                      maxLength: 253
+                    note:
+                      description: Which metrics the site will not share, and what its steward has written.
+                      type: string
+                      maxLength: 2000
+                  required: [job, note]
+                x-kubernetes-list-type: atomic
         x-kubernetes-validations:
         - fieldPath: .metadata
           message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last

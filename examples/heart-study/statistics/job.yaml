@@ -1,0 +1,28 @@
+# Pooled statistics of all sites' tables. See docs/sites.md.
+apiVersion: fedcore.dev/v1alpha1
+kind: FederatedJob
+metadata:
+  name: heart-statistics
+spec:
+  study:
+    title: Describe the patients of the heart study
+    purpose: Check that the hospitals' tables can be analyzed together, and describe the study population.
+    contact: Study office, study@example.org
+    ethicsReference: EXAMPLE-001
+  rounds: 2                        # the first gives counts and means, the second adds quantiles
+  task:
+    entrypoint: fedcore.tasks.statistics:task
+    dataset: heart
+    parameters:
+      columns: |                   # number, date, or a list of categories
+        age: number
+        trestbps: number
+        chol: number
+        thalach: number
+        oldpeak: number
+        exang: [0, 1]
+  strategy:
+    entrypoint: fedcore.models.statistics:PooledStatistics
+    methods: [sums]
+  workers:
+    replicas: 3

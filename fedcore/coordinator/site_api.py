@@ -1,0 +1,181 @@
+"""Handles the calls of ``fedcore site run``: reports, offers, the project and the results. See `fedcore.sites.offers`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.process.log import log_event
+from fedcore._util.text import one_line
+from fedcore.engine import messages as msg
+from fedcore.protocol.errors import RpcFaultError
+from fedcore.protocol.events import ResultsDelivered, ResultsPromised, RunStarted
+from fedcore.protocol.messages import FaultCode
+from fedcore.protocol.reasons import Phase
+from fedcore.protocol.run_files import EVENTS, worker_name
+from fedcore.reporting.run_directory import find_undelivered, find_without_results, read_events
+from fedcore.sites.code_reports import CodeReports
+from fedcore.sites.offers import Offer, sign_offers, sign_results
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.coordinator.runtime import Runtime
+    from fedcore.protocol.auth.keys import Challenger
+    from fedcore.sites.offers import SiteReport
+    from fedcore.spec import Site
+
+_REASONS = {"waiting": "it is waiting for approval", "declined": "it has declined the job", "paused": "it has paused the job"}
+_SETTLED = {"done", "declined", "refused"}
+_AWAY_SECONDS = 15.0
+"""Three missed polls."""
+
+
+class SiteApi:
+    """Serves the sites of one job.
+
+    Parameters
+    ----------
+    runtime : Runtime
+        Runs the engine.
+    job : str
+        Name of the job.
+    run_dir : Path
+        Where its results are.
+    project : Path, optional
+        The archive of ``spec.project``.
+    promises_results : bool
+        Whether sites that poll are owed the results. False if a hub serves them instead.
+    """
+
+    def __init__(self, runtime: Runtime, job: str, run_dir: Path, project: Path | None = None, *, promises_results: bool = True) -> None:
+        self._runtime = runtime
+        self._job = job
+        self._run_dir = run_dir
+        self._project = project
+        self._promises_results = promises_results
+        self._code = CodeReports(resumed=runtime.event_log.resume > 0)
+        self._reports: dict[str, SiteReport] = {}
+        self._heard: dict[str, float] = {}
+        self._fetched: set[str] = set()
+        self._polled = asyncio.Event()
+        self._packing = asyncio.Lock()
+        self._results = b""
+        self.contested: Counter[str] = Counter()
+        """For each site, the number of registrations with its key that were refused because another process holds the slot."""
+        self.has_delivered = False
+        """Whether a site has confirmed the results to this process."""
+
+    def offer(self, hub: Challenger, token: str, report: SiteReport) -> dict[str, Any]:
+        """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
+        engine, site = self._runtime.engine, self._identify(hub, token)
+        self._take_report(site, report)
+        offer = Offer.of(
+            engine.spec,
+            site,
+            uid=engine.run_id,
+            name=self._job,
+            coordinator_key=hub.public,
+            code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
+            submitted=self._submitted,
+            pending=tuple(one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}),
+            phase=str(engine.phase_for(site.name)),
+            restarts=self._runtime.event_log.resume,
+            contested=self.contested[site.name],
+        )
+        return sign_offers(hub, token, [offer])
+
+    def project(self, hub: Challenger, token: str) -> bytes:
+        """Return the archive of the job's code, if it is offered to the sites."""
+        self._identify(hub, token)
+        project = self._runtime.engine.spec.project
+        if self._project is None or project is None or not project.for_sites:
+            raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
+        return self._project.read_bytes()
+
+    async def results(self, hub: Challenger, token: str) -> dict[str, Any]:
+        """Return the signed results to a site that has taken part."""
+        from fedcore.reporting.site_results import pack_results  # slow to import
+
+        site = self._identify(hub, token)
+        if not self._runtime.has_ended:
+            raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
+        if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(site.slots):
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
+        async with self._packing:
+            try:
+                self._results = self._results or await asyncio.to_thread(pack_results, self._run_dir)
+            except OSError as error:
+                log_event("results_unreadable", at="warning", error=str(error))
+                raise RpcFaultError(FaultCode.BUSY, "the results cannot be read at the moment") from None
+        self._fetched.add(site.name)
+        return sign_results(hub, token, self._results)
+
+    async def wait_for_sites(self, seconds: float) -> None:
+        """After the end, wait until the sites have confirmed the results, except those that are known to be away."""
+        if not (seconds > 0 and self._admitted and self._owed):
+            return
+        away, since = find_undelivered(self._run_dir), self._runtime.now() - _AWAY_SECONDS
+        if self._runtime.engine.phase is not Phase.SUCCEEDED:
+            away |= {name for name in self._owed if self._heard.get(name, since) <= since}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while any(site.name in self._owed - away for site in self._admitted):
+                    self._polled.clear()
+                    await self._polled.wait()
+
+    def recheck(self) -> None:
+        """Make `wait_for_sites` notice a change of the job's sites."""
+        self._polled.set()
+
+    @property
+    def _admitted(self) -> list[Site]:
+        return [site for site in self._runtime.engine.spec.workers.sites if not site.suspended]
+
+    @cached_property
+    def _submitted(self) -> float:
+        return next((event.time.timestamp() for event in read_events(self._run_dir / EVENTS, RunStarted)), 0.0)
+
+    @cached_property
+    def _owed(self) -> set[str]:
+        """The sites that have yet to confirm the results. Read it only after the end."""
+        return find_without_results(self._run_dir)
+
+    def _identify(self, hub: Challenger, token: str) -> Site:
+        site = next((one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None)
+        if site is None:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name a site with this key, or the site is suspended")
+        hub.accept(token)
+        return site
+
+    def _own(self, by_job: dict[str, Any]) -> str:
+        """Return this job's entry in a report. Behind a hub, sites know the job by its UID."""
+        return one_line(by_job.get(self._runtime.engine.run_id) or by_job.get(self._runtime.uid, ""))
+
+    def _state(self, site: str) -> str:
+        return self._own(self._reports[site].states) if site in self._reports else ""
+
+    def _is_served(self, site: str) -> bool:
+        if self._runtime.engine.phase is Phase.FAILED and site in self._fetched:
+            return True  # the site expects a model until its hub reports the failure, and a gateway does that only after our exit
+        return self._state(site) in _SETTLED and site not in find_undelivered(self._run_dir)
+
+    def _take_report(self, site: Site, report: SiteReport) -> None:
+        runtime, before = self._runtime, self._reports.get(site.name)
+        self._reports[site.name], self._heard[site.name] = report, runtime.now()
+        state = self._state(site.name)
+        if runtime.engine.phase not in {Phase.SUCCEEDED, Phase.FAILED}:
+            if before is None and self._promises_results:
+                runtime.carry_out([ResultsPromised(site=site.name, workers=[worker_name(index) for index in sorted(site.slots)])])
+            if report != before:
+                reason = self._own(report.refused) or _REASONS.get(state, "")
+                log_event("site", name=site.name, version=report.version, refuses=reason or None)
+                runtime.handle(msg.ReportSite(site.name, reason, self._own(report.notes)))
+        elif site.name in self._owed and self._is_served(site.name):
+            self._owed.discard(site.name)
+            self.has_delivered = True
+            runtime.carry_out([ResultsDelivered(site=site.name)])
+            self._polled.set()

@@ -1,0 +1,117 @@
+"""``fedcore hub serve``: open the ports, and drive the runner until a signal arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from aiohttp import ClientError, ClientTimeout, web
+
+from fedcore._util.process.addresses import ALL_INTERFACES, host_port
+from fedcore._util.process.log import log_event
+from fedcore._util.process.options import is_loopback
+from fedcore.coordinator.errors import ServerCertificateError
+from fedcore.coordinator.main import raise_file_limit
+from fedcore.coordinator.server.tls import ServerCertificate
+from fedcore.hub.directory import HubDirectory
+from fedcore.hub.page import HubPage
+from fedcore.hub.proxy import open_session
+from fedcore.hub.runner import HubRunner
+from fedcore.hub.site_api import SitePort
+from fedcore.local.ports import LOOPBACK, METRICS_PORT, PortInUseError, reserve
+from fedcore.protocol.progress import Progress
+from fedcore.reporting.run_directory import RunDirectoryLockedError, lock_run_dir, name_process
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from aiohttp import ClientSession
+
+_STEP_SECONDS = 0.25
+_PROGRESS_SECONDS = 5.0
+_IDLE_SECONDS = 75.0
+
+
+def serve(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> None:
+    """Serve the hub in a directory until SIGINT or SIGTERM. Arguments and errors are those of `open_hub`."""
+
+    async def run() -> None:
+        stopped = asyncio.Event()
+        for number in signal.SIGINT, signal.SIGTERM:
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+        async with open_hub(path, host, port, page_port) as runner:
+            print(f"hub: {runner.federation.address}\nlive page: {runner.page}", flush=True)
+            while not stopped.is_set():
+                runner.step()
+                await asyncio.sleep(_STEP_SECONDS)
+        log_event("hub_stopped", message="its jobs continue when it is started again")
+
+    raise_file_limit()
+    asyncio.run(run())
+
+
+@asynccontextmanager
+async def open_hub(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> AsyncIterator[HubRunner]:
+    """Lock a hub's directory, and listen for sites and browsers. The caller has to call `HubRunner.step` regularly.
+
+    ``port`` defaults to that of the hub's address, and ``host`` to all interfaces unless that address is on loopback.
+
+    Raises
+    ------
+    ValueError
+        The directory or a port cannot be used.
+    """
+    directory = HubDirectory(path)
+    address = urlsplit(directory.read().address)
+    if host is None and is_loopback(name := address.hostname or ""):
+        host = LOOPBACK if name == "localhost" else name
+    async with AsyncExitStack() as stack:
+        try:
+            stack.callback(os.close, lock_run_dir(directory.path))
+            tls = ServerCertificate(directory.certificate, directory.tls_key).context
+            page = reserve(page_port, METRICS_PORT)
+        except RunDirectoryLockedError:
+            raise ValueError(f"the hub in {path} is running already") from None
+        except (ServerCertificateError, PortInUseError) as error:
+            raise ValueError(str(error)) from None
+        stack.callback(page.release)
+        runner = HubRunner(directory)
+        stack.callback(runner.close)
+        runner.page = f"http://{LOOPBACK}:{page.port}/"
+        runner.step()  # first, because a site takes a job that is not offered as withdrawn
+        session = await stack.enter_async_context(open_session())
+        await _listen(stack, SitePort(runner, session).application(), host or ALL_INTERFACES, port or address.port or 443, tls)
+        await _listen(stack, HubPage(runner, session).application(), LOOPBACK, page.port)
+        stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)
+        name_process(directory.path)
+        yield runner
+
+
+async def _listen(stack: AsyncExitStack, app: web.Application, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
+    # Cancelling a handler closes its connection to the coordinator, which then keeps a partial upload or ends a long poll.
+    server = web.AppRunner(
+        app, access_log=None, handler_cancellation=True, auto_decompress=False, keepalive_timeout=_IDLE_SECONDS, shutdown_timeout=0.1
+    )
+    await server.setup()
+    stack.push_async_callback(server.cleanup)
+    try:
+        await web.TCPSite(server, None if host == ALL_INTERFACES else host, port, ssl_context=tls).start()
+    except OSError as error:
+        advice = "free that port, or pass the --host and --port to which the hub's address is forwarded"
+        raise ValueError(f"cannot listen on {host_port(host, port)}: {error.strerror or error}; {advice}") from None
+
+
+async def _read_progress(runner: HubRunner, session: ClientSession) -> None:
+    while True:
+        await asyncio.sleep(_PROGRESS_SECONDS)
+        for job in list(runner.jobs.values()):
+            if job.is_open and job.process is not None and (listening := job.process.listening) is not None:
+                with suppress(ClientError, OSError, ValueError):
+                    async with session.get(f"{listening.metrics}/progress", timeout=ClientTimeout(4 * _PROGRESS_SECONDS)) as response:
+                        runner.take_progress(job, Progress.model_validate_json(await response.read()))

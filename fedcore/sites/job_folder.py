@@ -1,0 +1,98 @@
+"""What a job leaves in its folder at a site: the model, the results, and a report of what was sent."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.sync import sync_directory, sync_file
+from fedcore.protocol.run_files import MODEL, RESULTS
+from fedcore.reporting.run_directory import write_json
+from fedcore.shipping.archive import unpack
+from fedcore.sites.gate.audit import read_audit
+from fedcore.sites.offers import MAX_RESULTS_BYTES
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.sites.records import JobRecord
+
+REPORT, RECEIPT = "report.json", "receipt.html"
+EARLIER_MODEL, EARLIER_RESULTS = "earlier-model.safetensors", "earlier-results"
+"""What a run had produced before it was continued."""
+
+
+def read_restarts(folder: Path) -> int | None:
+    """Return `Offer.restarts` at the end of the job, or None if it has no report."""
+    try:
+        return int(json.loads((folder / REPORT).read_bytes()).get("coordinatorRestarts", 0))
+    except FileNotFoundError:
+        return None
+    except ValueError:
+        return 0
+
+
+def reopen_folder(folder: Path) -> None:
+    """Set aside what the job has produced so far."""
+    with suppress(FileNotFoundError):
+        (folder / MODEL).replace(folder / EARLIER_MODEL)
+    if (folder / RESULTS).exists():
+        shutil.rmtree(folder / EARLIER_RESULTS, ignore_errors=True)
+        (folder / RESULTS).rename(folder / EARLIER_RESULTS)
+    (folder / REPORT).unlink(missing_ok=True)
+
+
+def store_results(folder: Path, archive: bytes) -> None:
+    """Unpack a job's results durably, either all or none. Raise `ProjectError` if they are invalid or cannot be written."""
+    partial = folder / f".{RESULTS}"
+    shutil.rmtree(partial, ignore_errors=True)
+    unpack(archive, None, partial, MAX_RESULTS_BYTES)
+    for path in [path for path in partial.rglob("*") if path.is_file()]:
+        with path.open("rb") as file:
+            os.fchmod(file.fileno(), 0o600)
+            sync_file(file.fileno())
+    sync_directory(partial)
+    (folder / RECEIPT).unlink(missing_ok=True)  # it lists them
+    partial.rename(folder / RESULTS)
+    sync_directory(folder)
+
+
+def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restarts: int) -> str:
+    """Write what this site did in a job that has ended. Return why its last request failed, or an empty string."""
+    offer, model = job.offer, folder / MODEL
+    updates: list[dict[str, Any]] = []
+    joined: dict[str, Any] = {}
+    failure = ""
+    for line in read_audit(audit):
+        match line["event"] if line.get("id") == job.id else None:
+            case "sent":
+                updates.append(line)
+            case "joined":
+                joined = line
+            case "asked" | "failed":
+                failure = line.get("problem", "")
+    kept = {"file": MODEL, "bytes": model.stat().st_size, "sha256": hash_file(model)} if model.exists() else None
+    report = {
+        "job": offer.name,
+        "hub": job.hub.url,
+        "coordinatorKey": offer.coordinator_key,
+        "entrypoint": offer.entrypoint,
+        "codeSha256": job.code_sha256,
+        "parameters": offer.parameters,
+        "dataset": joined.get("dataset"),
+        "disclosure": joined.get("disclosure"),
+        "ended": datetime.now(UTC).isoformat(timespec="seconds"),
+        "result": result,
+        "coordinatorRestarts": restarts,
+        "rounds": len({line["round"] for line in updates if line.get("round")}),
+        "model": kept,
+        "updates": [{name: value for name, value in line.items() if name not in {"event", "job", "id"}} for line in updates],
+    }
+    folder.mkdir(mode=0o700, exist_ok=True)
+    write_json(folder / REPORT, report)
+    return failure

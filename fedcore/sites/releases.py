@@ -1,0 +1,47 @@
+"""Releases that wait for a person's approval. The console and ``fedcore site release`` both use this module."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from fedcore.sites.gate.audit import write_audit
+from fedcore.sites.records import SiteStore
+from fedcore.sites.steward import check_name
+
+if TYPE_CHECKING:
+    from fedcore.tables.statistics.releases import Release, ReleaseLog
+
+
+@dataclass(frozen=True, slots=True)
+class PendingRelease:
+    """Statistics or a regression that a worker holds back, and the earlier releases of its dataset."""
+
+    state_dir: Path
+    log: ReleaseLog
+    release: Release
+    earlier: list[Release]
+
+    @property
+    def risks(self) -> list[str]:
+        """A warning for each column that differs from an earlier release by only a few people."""
+        return self.release.risks(self.earlier)
+
+    def approve(self, by: str, *, force: bool = False) -> None:
+        """Let it leave the site. Raise ValueError if ``by`` is not a name, or if there are risks and ``force`` is not set."""
+        by = check_name(by)
+        if self.risks and not force:
+            raise ValueError("the difference between the releases could reveal people's values; wait for more data, or accept that risk")
+        if (site := SiteStore(self.state_dir).read_site()) is not None and site.audit:
+            write_audit(Path(site.audit), "approved", release=self.release.id, dataset=self.log.dataset, by=by, risks=self.risks)
+        self.log.approve(self.release)
+
+
+def pending_releases(state_dir: Path) -> list[PendingRelease]:
+    """Return what the site's running workers wait for. Raise ValueError if a release log is damaged."""
+    if not (state_dir / "releases").is_dir():
+        return []
+    from fedcore.tables.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
+
+    return [PendingRelease(state_dir, log, one, log.released()) for log in ReleaseLog.of_site(state_dir) for one in log.pending()]

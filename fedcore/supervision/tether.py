@@ -1,0 +1,44 @@
+"""Run a command that cannot watch the lifeline itself, such as a container runtime or a scheduler, which may not pass on descriptors."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_KILL_SECONDS = 25.0
+_NOT_FOUND = 127
+
+
+def run_tethered(command: Sequence[str]) -> int:
+    """Run a command and return its exit code. Pass on SIGTERM, and end the whole process group if the supervisor dies."""
+    lifeline = int(os.environ.pop("FEDCORE_LIFELINE_FD"))
+    try:
+        child = subprocess.Popen(command)
+    except OSError as error:
+        print(f"cannot start {command[0]}: {error.strerror}", file=sys.stderr)
+        return _NOT_FOUND
+    signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+    orphaned = threading.Event()
+
+    def watch() -> None:
+        while os.read(lifeline, 64):
+            pass
+        orphaned.set()
+        child.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(_KILL_SECONDS)
+        child.kill()
+
+    threading.Thread(target=watch, name="lifeline", daemon=True).start()
+    code = child.wait()
+    if orphaned.is_set():
+        os.killpg(os.getpid(), signal.SIGKILL)
+    return code if code >= 0 else 128 - code

@@ -1,0 +1,37 @@
+"""Draw the pictures of docs/console.md from the study of docs/sites.md, on made-up tables: ``make console-pictures``."""
+
+import tempfile
+from pathlib import Path
+
+from tests.cluster.places import REPOSITORY
+from tests.docs.study import SITES, TutorialStudy
+
+
+def main():
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, TutorialStudy(Path(folder)) as study:
+        study.set_up()
+        site, tab = SITES[0], study.tab
+
+        def draw(name, path=None):
+            if path is not None:
+                tab.visit(study.consoles[site] + path)
+            documented = rf".replaceAll('{study.table(site)}', '/data/heart.csv').replace(/localhost:\d+/g, 'fl.example.org:8470')"
+            tab.run(f"document.body.innerHTML = document.body.innerHTML{documented}")
+            for width in 400, 1400:
+                tab.picture(REPOSITORY / f"docs/assets/console/{name}-{width}.png", width, "light")
+
+        study.complete("statistics", study.submit("statistics"))
+        submitted = {kind: study.submit(kind) for kind in ("regression", "network")}
+        draw("requests", "")
+        study.open_request(site, "regression")
+        draw("request")
+        for kind, process in submitted.items():
+            study.complete(kind, process)
+        draw("datasets", "datasets")
+        draw("history", "history")
+        study.open_receipt(site, "regression")
+        draw("receipt")
+
+
+if __name__ == "__main__":
+    main()

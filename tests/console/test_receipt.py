@@ -1,0 +1,76 @@
+"""Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real runs."""
+
+from fedcore.console.receipt import make_receipt
+from fedcore.sites.gate.audit import AUDIT
+
+
+def rows(site):
+    return {label: " ".join(texts) for label, texts in make_receipt(site.steward, "study").rows.items()}
+
+
+def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
+    site.ask()
+    site.approve()
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=["age"])
+    site.log("asked", kind="init", round=0)
+    site.log("sent", round=0, bytes=7, report={})
+    for number, members in (1, [0, 1, 2]), (2, [0, 1, 2]), (2, [0, 1, 2]), (3, [0, 1, 3]):
+        site.log("asked", kind="train", round=number)
+        site.log("sent", round=number, report={"sum": {"offer": {}}})
+        site.log("sent", round=number, bytes=100, report={"sum": {}})
+        site.log("summed", round=number, members=members)
+    site.log("sent", declined_round=4, report={"declined": "no"})
+    site.log("sent", id="another-job", round=4, bytes=100, report={})
+    site.log("asked", kind="evaluate", round=3)
+    site.log("summed", round=3, members=[0, 1, 2])
+    assert rows(site)["What left"].startswith("4 masked answers in 3 rounds, 400 B in all.")
+    assert rows(site)["In sums with"].startswith("north, south (2 rounds). north, the organizer (1 round). The partners varied.")
+
+
+def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    site.log("answered", round=1, bytes=100, report={"metrics": {"accuracy": 1, "withheld": 1}})
+    site.log("sent", round=1, bytes=100, report={"metrics": {"accuracy": 1}, "train_loss": 1})
+    site.log("sent", version=1, report={"scores": [{"metrics": {"accuracy": 1}}]})
+    assert rows(site)["What left"].startswith("1 unmasked answer in 1 round")
+    assert "Quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
+    assert rows(site)["In sums with"].startswith("Nobody.")
+
+
+def test_a_later_offer_does_not_change_the_receipt(site):
+    site.ask()
+    site.approve()
+    before = rows(site)
+    site.ask(purpose="Something else.", contact="Another office", parameters={"model": "linear", "formula": "age ~ 1"})
+    assert rows(site) | {"Outcome": ""} == before | {"Outcome": ""}
+    assert before["Decisions"].startswith("Approved by Data Steward on ")
+
+
+def test_an_automatic_approval_is_named_as_such(site):
+    rule = {
+        "entrypoint": site.ask().offer.entrypoint,
+        "parameters": {"model": "any", "formula": "any"},
+        "limits": {"epochs": 1, "rounds": 5},
+    }
+    site.set_policy(jobs=[{"name": "study", "approval": "none", **rule}])
+    site.look()
+    assert rows(site)["Decisions"].startswith("Approved automatically")
+
+
+def test_a_missing_audit_log_does_not_pass_for_proof_that_nothing_left(site):
+    site.ask()
+    assert rows(site)["What left"].startswith("No answers")
+    site.approve()
+    (site.state_dir / AUDIT).unlink()
+    assert rows(site)["What left"].startswith("Unknown.")
+
+
+def test_an_accepted_risk_is_a_decision_and_not_a_message_to_the_organizer(site):
+    site.ask()
+    site.read_request()
+    with site.editing() as job:
+        job.trial.risks = ("age differs by one person",)
+    assert [site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})] == [400, 303]
+    assert "Accepted the risk" in rows(site)["Decisions"]
+    assert "message" not in rows(site)["What left"]
