@@ -485,7 +485,7 @@ def approve(
                 typer.confirm("Take part?", abort=True)
         steward.approve(chosen.id, chosen.version, _name(by), metrics=not no_metrics, comparison=share_comparison, force=force)
         review = steward.decisions(chosen.id).review
-    needs_review = chosen.source == "hub" and (review is None or review.code_sha256 != chosen.code_sha256)
+    needs_review = chosen.source == "hub" and (review is None or not review.covers(chosen))
     print(f"approved; its code still needs fedcore site review {chosen.id}" if needs_review else "approved")
 
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import sys
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore.sites.approved_files import describe_changes
 from fedcore.sites.policy import ApprovedTerms, WorkLimits
 from fedcore.sites.records import DataUse, Finding, Sharing
 from fedcore.tasks.disclosure import ANALYSES, is_built_in
+from fedcore.tasks.project import FLOWER_ENTRYPOINTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
     from pathlib import Path
 
     from fedcore.sites.offers import CohortTerms, Offer
@@ -50,6 +52,8 @@ def admit(policy: SitePolicy, job: JobRecord) -> Grant:
     problems = rule.check(offer, job.code_sha256)
     if job.source == "hub" and not policy.code_reviewers:
         problems.append(f"{NO_HUB_CODE}; its administrator can allow reviewed code with fedcore site allow-code NAME")
+    elif job.source == "hub" and job.files and not _is_in_archive(offer.entrypoint, job.files):
+        problems.append(f"{offer.entrypoint} is not in its archive, so other code would run than a reviewer is shown")
     elif job.source == "installed" and offer.entrypoint.startswith(ANALYSES) and not names_entrypoint(policy, offer):
         problems.append(f"this installation lacks {offer.entrypoint}; install the organizer's version of FedCore with the extra tables")
     elif job.source == "installed" and not names_entrypoint(policy, offer):
@@ -63,6 +67,17 @@ def admit(policy: SitePolicy, job: JobRecord) -> Grant:
     if grant is None or problems:
         raise ValueError("; ".join(problems))
     return grant
+
+
+def _is_in_archive(entrypoint: str, files: Collection[str]) -> bool:
+    module, colon, _ = entrypoint.partition(":")
+    if not colon:
+        return module.removeprefix("./") in files
+    if entrypoint.startswith(FLOWER_ENTRYPOINTS):
+        return "pyproject.toml" in files
+    path = module.replace(".", "/")
+    is_shadowed = module.partition(".")[0] in {"fedcore", *sys.stdlib_module_names}
+    return not is_shadowed and (f"{path}.py" in files or f"{path}/__init__.py" in files)
 
 
 def is_automatic(grant: Grant, job: JobRecord) -> bool:
@@ -95,7 +110,7 @@ def decide(grant: Grant, job: JobRecord, decisions: Decisions, *, started: float
     needs: dict[Step, str] = {}
     if job.source == "hub" and not job.files:
         needs["archive"] = "its code has not arrived yet"
-    elif job.source == "hub" and (review is None or (review.code_sha256, review.entrypoint) != (job.code_sha256, job.offer.entrypoint)):
+    elif job.source == "hub" and (review is None or not review.covers(job)):
         needs["review"] = "no reviewer has approved this code"
     if reasons := [reason for reason, applies in found.items() if applies]:
         needs["approval"] = "; ".join(reasons)  # one approval covers them all
@@ -160,7 +175,9 @@ def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, 
     since = next((one.at for one in job.contributions if one.is_like(own)), math.inf)
     found: dict[tuple[str, ...], str] = {}
     for other in others:
-        for earlier in () if other is job or (other.state == "ended" and other.started_at is None) else other.contributions:
+        for earlier in () if other.state == "ended" and other.started_at is None else other.contributions:
+            if other is job and set(earlier.partners) <= set(job.offer.partners):
+                continue
             is_disjoint = earlier.columns is not None and own.columns is not None and set(earlier.columns).isdisjoint(own.columns)
             if earlier.at < since and earlier.dataset == own.dataset and earlier.partners != own.partners and not is_disjoint:
                 found.setdefault(earlier.partners, other.offer.name)

@@ -74,6 +74,10 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
     """
     with _editing(file) as policy:
         dataset = policy.setdefault("datasets", {}).setdefault(name, {})
+        if path is not None and path.is_file() and dataset.get("path") and not table_format:
+            earlier, now = find_format_file(file.parent / dataset["path"]), find_format_file(path)
+            if earlier.exists() and not now.exists():  # codes for missing values would silently become numbers
+                raise ValueError(f"the format in {earlier} would no longer apply; copy it to {now}, or pass --format")
         is_new_budget = "privacy" in rules and not dataset.get("privacy")
         dataset |= {} if path is None else {"path": str(path.absolute())}
         dataset |= {key: (dataset.get(key) or {}) | value if isinstance(value, dict) else value for key, value in rules.items()}

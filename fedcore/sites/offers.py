@@ -141,7 +141,7 @@ class CohortTerms(_Message):
 class ExpectedCode(_Message):
     """The installed code that a site must have (`fedcore.sites.same_code`)."""
 
-    may_differ: tuple[str, ...] = ()
+    may_differ: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=64)
     """Patterns of the files that are not compared."""
     files: dict[str, str] = {}
     """Checksum of each file, by its path."""
@@ -198,7 +198,7 @@ class Offer(_Message):
     """Number of workers that train. A task may select its share of the data by it."""
     per_round: int | None = None
     """``quorum.workersPerRound``."""
-    rounds: int = Field(ge=1)
+    rounds: int = Field(ge=1, lt=2**31)
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     algorithm: str = Field(max_length=64)

@@ -218,12 +218,17 @@ class Approval(_Record):
 
 
 class Review(_Record):
-    """A technical reviewer's approval of an archive and its entrypoint."""
+    """A technical reviewer's approval of an archive, its entrypoint and its parameters."""
 
     by: str
     at: float
     code_sha256: str
     entrypoint: str
+    parameters: dict[str, str] = {}
+
+    def covers(self, job: JobRecord) -> bool:
+        """Return whether the job would run what was reviewed."""
+        return (self.code_sha256, self.entrypoint, self.parameters) == (job.code_sha256, job.offer.entrypoint, job.offer.parameters)
 
 
 class Entry(_Record):

@@ -605,7 +605,7 @@ class SiteRunner:
         note = printable(f"{job.withheld} {self._decisions_on(job).note}".strip())[:MAX_NOTE_CHARS]
         if note != job.note and job.offered and self._audit_failure is None:
             self._record(job, "told", note=note)
-            job.note = note if self._audit_failure is None else job.note
+            job.note = job.note if self._unrecorded else note
 
     def _dispatch(self) -> None:
         """Start the workers of the approved jobs, as far as ``maxJobs`` allows."""

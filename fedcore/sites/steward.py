@@ -114,7 +114,9 @@ class Steward:
         if (by := check_name(by)) not in reviewers:
             raise ValueError(f"{by} is not one of this site's code reviewers: {', '.join(reviewers)}")
         with self.store.deciding(job.id) as decisions:
-            decisions.review = Review(by=by, at=time.time(), code_sha256=job.code_sha256, entrypoint=job.offer.entrypoint)
+            decisions.review = Review(
+                by=by, at=time.time(), code_sha256=job.code_sha256, entrypoint=job.offer.entrypoint, parameters=job.offer.parameters
+            )
             decisions.history.append(Entry(action="reviewed", by=by, at=decisions.review.at))
 
     def approve(self, job_id: str, version: str, by: str, *, metrics: bool = True, comparison: bool = False, force: bool = False) -> None:
@@ -146,8 +148,8 @@ class Steward:
             decisions.history.append(Entry(action="approved", by=by, at=decisions.approval.at, note=note))
 
     def decline(self, job_id: str, by: str, note: str = "") -> None:
-        """Decline a job, or withdraw from it, which stops its workers. The organizer gets the note."""
-        job, by, note = self._open(job_id), check_name(by), _check_message(note)
+        """Decline a job, or withdraw from it, which stops its workers and any continuation after its end. The organizer gets the note."""
+        job, by, note = self.job(job_id), check_name(by), _check_message(note)
         with self.store.deciding(job.id) as decisions:
             had_agreed = not decisions.declined and (decisions.approval or job.approved_at) is not None
             decisions.declined, decisions.note = True, note

@@ -164,6 +164,8 @@ class _SiteTrial:
             return _lacks_packages(["fedcore-fl[tables]"]) if self._grant.disclosure.is_built_in else _lacks_module(module)
         text = f"{error.status.message}: {error.status.detail}".removesuffix(": ") if isinstance(error, WorkerExitError) else str(error)
         text = text.removeprefix("error: ").removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS].rstrip(".")
+        if "ModuleNotFoundError" in text:  # from a script, which runs in another process
+            return _lacks_module(found[1] if (found := re.search(r"No module named '([\w.]+)'", text)) else "a module")
         if unreadable := next((one for one in chain if isinstance(one, TableError)), None):
             remedy = f"Ask your administrator to correct the export, or to declare its format with: {self._change} --format KEY=VALUE"
             return Finding(problem=f"The table cannot be read: {str(unreadable)[:_MAX_PROBLEM_CHARS]}", remedy=remedy)

@@ -205,6 +205,8 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
     dataset = read_policy(tmp_path / "site.yaml").datasets["stays"]
     assert (dataset.person, dataset.min_count, dataset.privacy.epsilon, dataset.privacy.unit) == ("id", 20, 3, "patient")
     assert "the same data must have one set of rules" in site("add-dataset", "again", "stays.csv")[1], "or it would lose its budget"
+    (tmp_path / "stays.csv").rename(tmp_path / "moved.csv")
+    assert "would no longer apply" in site("add-dataset", "stays", "moved.csv")[1]
     assert (tmp_path / "site.yaml.old").read_text() == POLICY
 
 

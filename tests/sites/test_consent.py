@@ -368,3 +368,22 @@ def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(
     assert (site.hub.report.states, site.offer().offer.title, site.started) == ({"u": "done"}, "", ["worker-0"])
     assert (folder / "results/coefficients.csv").read_text() == "term,estimate\nage,1\n"
     assert "Data Steward" in (folder / "receipt.html").read_text()
+
+
+def test_a_review_covers_only_code_in_the_archive_with_its_parameters(site):
+    offer = with_archive(site, pack_files({"task.py": b"", "json.py": b"", "src/this.py": b""}))
+    for entrypoint in "this.py", "json:loads", "yaml:dump":
+        assert "is not in its archive" in site.offer(offer.model_copy(update={"entrypoint": entrypoint})).why
+    site.offer(offer)
+    assert "review" not in review(site).needs
+    assert "review" in site.offer(offer.model_copy(update={"parameters": {"rate": "1"}})).needs
+
+
+def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_after_the_end(site):
+    site.offer(regression(sites=("clinic", "b", "c")))
+    site.approve()
+    site.end(ENDED)
+    assert site.offer(regression(phase="Failed")).state == "ended"
+    site.steward.decline("study", "Data Steward")
+    job = site.offer(regression(sites=("clinic", "b"), restarts=1))
+    assert (job.state, "without c" in job.warnings[0].problem, site.started) == ("declined", True, ["worker-0"])
