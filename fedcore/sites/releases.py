@@ -44,4 +44,5 @@ def pending_releases(state_dir: Path) -> list[PendingRelease]:
         return []
     from fedcore.tables.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
 
-    return [PendingRelease(state_dir, log, one, log.released()) for log in ReleaseLog.of_site(state_dir) for one in log.pending()]
+    released = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
+    return [PendingRelease(state_dir, log, one, earlier) for log, earlier in released.items() for one in log.pending()]
