@@ -14,7 +14,7 @@ from aiohttp import web
 from fedcore.console.access import POLICY, SANDBOX, results_key
 from fedcore.console.code import list_code
 from fedcore.console.datasets import read_usage
-from fedcore.console.receipt import ACTIONS, agreed_offer, make_receipt
+from fedcore.console.receipt import ACTIONS, make_receipt, used_offers
 from fedcore.console.rendering import render
 from fedcore.console.request import JobRequest
 from fedcore.console.results import read_below, read_results
@@ -33,7 +33,7 @@ View: TypeAlias = Callable[[Fields], web.Response]
 
 _SHOWN = {".html": "text/html", ".svg": "image/svg+xml", ".png": "image/png"}
 """Result files that open in the browser. Others are downloaded."""
-_SHARED = {"levels": LEVELS, "actions": ACTIONS, "always_leaves": ALWAYS_LEAVES, "max_message": MAX_MESSAGE_CHARS, "agreed": agreed_offer}
+_SHARED = {"levels": LEVELS, "actions": ACTIONS, "always_leaves": ALWAYS_LEAVES, "max_message": MAX_MESSAGE_CHARS, "used": used_offers}
 
 
 class Pages:
@@ -167,7 +167,7 @@ class Pages:
         for one in pending_releases(self._steward.state_dir):
             if (one.log.dataset, one.release.id) == (fields["dataset"], fields["release"]):
                 return one
-        raise ValueError("no job is waiting for this release any more")
+        raise ValueError("no job is waiting for these figures any more")
 
     def _releases(self) -> tuple[list[PendingRelease], str]:
         """Return the pending releases, or why they are unknown. A damaged log must not keep anyone from withdrawing."""
@@ -203,12 +203,12 @@ class Pages:
 
     def _requests(self) -> list[JobRequest]:
         """Return all jobs, newest first."""
-        decisions = self._steward.store.read_decisions()
-        return [JobRequest(job, decisions.get(job.id, Decisions()), time.time()) for job in reversed(self._site().jobs)]
+        site, decisions, now = self._site(), self._steward.store.read_decisions(), time.time()
+        return [JobRequest(job, decisions.get(job.id, Decisions()), now, bool(site.hubs.get(job.hub.url))) for job in reversed(site.jobs)]
 
     def _request(self, fields: Fields) -> JobRequest:
         job = self._steward.job(fields["job"])
-        return JobRequest(job, self._steward.decisions(job.id), time.time())
+        return JobRequest(job, self._steward.decisions(job.id), time.time(), bool(self._site().hubs.get(job.hub.url)))
 
     def _page(self, name: str, error: str = "", **values: Any) -> web.Response:
         stale = self._steward.store.find_write_problem()

@@ -11,17 +11,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, one_line
-from fedcore.console.rendering import ending, render, when
+from fedcore.console.rendering import render, sentence, when
 from fedcore.console.results import open_below
 from fedcore.console.traffic import SiteTraffic
-from fedcore.console.wording import LEVELS, PlainTerms
+from fedcore.console.wording import LEVELS, PlainTerms, describe_end
 from fedcore.reporting.html_page import size
 from fedcore.sites.gate.audit import read_audit
 from fedcore.sites.job_folder import RECEIPT
 from fedcore.sites.steward import Steward
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from fedcore.sites.offers import Offer
     from fedcore.sites.records import Decisions, JobRecord
@@ -39,31 +39,40 @@ class Receipt:
     rows: dict[str, list[str]]
 
 
-def agreed_offer(job: JobRecord, decisions: Decisions) -> Offer:
-    """Return the offer that the site agreed to, which the hub may have changed since. If there is none, return the latest."""
-    return job.agreed or (job.offer if decisions.approval is None else decisions.approval.offer)
+def used_offers(job: JobRecord, decisions: Decisions) -> tuple[Offer, ...]:
+    """Return the offers under which the job has run here, oldest first. If it never has, return the approved one, or else the latest."""
+    return job.runs or (job.offer if decisions.approval is None else decisions.approval.offer,)
 
 
 def make_receipt(steward: Steward, job_id: str) -> Receipt:
     """Return the receipt of a job, which need not have ended. Raise ValueError if there is no such job."""
     site, job = steward.site(), steward.job(job_id)
     decisions = steward.decisions(job.id)
-    offer, approval = agreed_offer(job, decisions), decisions.approval
+    offers, approval = used_offers(job, decisions), decisions.approval
+    terms = dict.fromkeys(one.spec_sha256 for one in offers)
+    if approval is not None and approval.offer.spec_sha256 not in terms:  # nothing has run under it
+        approval = None
     traffic = _read_traffic(Path(site.audit), job.id)
     used = traffic
-    if not used.levels and (use := job.use if approval is None else approval.use) is not None:
+    use = approval.use if approval else job.use if job.offer.spec_sha256 in terms else None
+    if not used.levels and use is not None:
         used = SiteTraffic({use.name}, {use.level}, [None if use.columns is None else list(use.columns)])
     levels, is_enforced = [level for level in LEVELS if level in used.levels], None not in used.columns
-    plain = PlainTerms(offer, levels[-1], is_enforced) if levels else None
+    plain = [PlainTerms(one, levels[-1], is_enforced) for one in offers if levels]
     columns = _names(dict.fromkeys(name for names in used.columns for name in names or ()))
     columns = f"Columns: {columns}." if is_enforced else "The code can read all of its columns."
     has_run = job.started_at is not None or bool(traffic.levels)
     notes = [one for one in decisions.history if one.note and one.action != "approved"]
     accepted = dict.fromkeys(one.note for one in decisions.history if one.note and one.action == "approved")
+    contacts = "; ".join(_distinct((one.contact for one in offers), 120))
+    partners = sorted({name for one in offers for name in (*one.partners, *one.validation_sites)} - {site.site})
+    changes = f"The job ran here under {len(terms)} versions of the request. This receipt covers them all, oldest first."
     rows = {
-        "Who asked": [f"{_short(offer.contact, 120) or 'No contact was given'}, through {job.hub.url}"],
-        "Stated purpose": [_short(offer.purpose, 300)],
-        "Stated ethics reference": [_short(offer.ethics_reference, 80)],
+        "Changes": [changes] if len(terms) > 1 else [],
+        "Who asked": [f"{contacts or 'No contact was given'}, through {job.hub.url}"],
+        "Stated purpose": _distinct((one.purpose for one in offers), 300),
+        "Stated ethics reference": _distinct((one.ethics_reference for one in offers), 80),
+        "Partners": [", ".join(map(one_line, partners))],
         "Decisions": [*_describe_decisions(job, decisions), *accepted],
         "Outcome": [_describe_outcome(job)],
         "Data used" if has_run else "Data asked for": [f"The dataset “{_names(sorted(used.datasets))}”. {columns}"] if plain else [],
@@ -71,12 +80,15 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
             *(_describe_traffic(traffic, plain) if has_run else ["No answers: the job has not run at this site."]),
             *([f"{count(len(notes), 'message')} to the organizer. The latest: “{_short(notes[-1].note, 100)}”"] if notes else []),
         ],
-        "In sums with": _describe_sums(traffic, offer, site.site),
-        "Risk": [" ".join([f"Disclosure level: {plain.level} ({plain.headline.lower()}).", *plain.risk])] if plain and has_run else [],
+        "Combined with": _describe_sums(traffic, offers, site.site),
+        "Risk": _describe_risk(plain) if plain and has_run else [],
         "Warnings at approval": [] if approval is None else [_short("; ".join(one.problem for one in approval.warnings), 240)],
-        "Reference": [f"Job {job.id}, terms {offer.spec_sha256[:12]}" + (f", code {approval.code_sha256[:12]}" if approval else "")],
+        "Reference": [
+            f"Job {job.id}, terms {_names(one[:12] for one in terms)}" + (f", code {approval.code_sha256[:12]}" if approval else "")
+        ],
     }
-    return Receipt(site.site, _short(offer.title, 120) or offer.name, {label: texts for label, texts in rows.items() if any(texts)})
+    title = _short(offers[0].title, 120) or offers[0].name
+    return Receipt(site.site, title, {label: texts for label, texts in rows.items() if any(texts)})
 
 
 def receipt_text(state_dir: Path, job_id: str) -> str:
@@ -124,22 +136,30 @@ def _describe_decisions(job: JobRecord, decisions: Decisions) -> list[str]:
 
 
 def _describe_outcome(job: JobRecord) -> str:
-    why = f" {ending(_short(job.why, 160)).rstrip('.')}." if job.why else ""
+    why = _short(job.why, 160)
     if job.state != "ended":
-        return f"The job has not ended, so this receipt is provisional.{why}"
-    return ("Ended." if job.ended_at is None else f"Ended on {when(job.ended_at)}.") + why
+        return "The job has not ended, so this receipt is provisional." + (why and f" {sentence(why).rstrip('.')}.")
+    return f"{describe_end(why).detail} {'' if job.ended_at is None else f'It ended on {when(job.ended_at)}.'}".strip()
 
 
-def _describe_traffic(traffic: SiteTraffic, plain: PlainTerms | None) -> list[str]:
-    if plain is None or not traffic.levels:
+def _describe_risk(plain: Sequence[PlainTerms]) -> list[str]:
+    mixed = ["Only a part of this job used masking."] if len({one.is_masked for one in plain}) > 1 else []
+    risks = dict.fromkeys(text for one in plain for text in one.risk)
+    return [f"{plain[0].headline} (disclosure level: {plain[0].level}).", *mixed, *risks]
+
+
+def _describe_traffic(traffic: SiteTraffic, plain: Sequence[PlainTerms]) -> list[str]:
+    if not traffic.levels or not plain:
         return ["Unknown. The job was started, but the audit log does not show that it connected. The log may have been moved or damaged."]
     answers = " and ".join(count(n, f"{kind} answer") for kind, n in (("masked", traffic.masked), ("unmasked", traffic.unmasked)) if n)
-    amount = f"{answers} in {count(len(traffic.rounds), 'round')}, {size(traffic.answer_bytes)} in all"
-    lines = [f"{amount}. {plain.work.leaves}" if answers else "No totals or model updates."]
-    if traffic.has_initial_weights and not plain.is_enforced:
+    leaves = " ".join(dict.fromkeys(one.work.leaves for one in plain if not one.offer.evaluate_only))
+    lines = [f"{answers}, {size(traffic.answer_bytes)} in all. {leaves}" if answers else "No totals or model updates."]
+    if traffic.has_initial_weights and not plain[0].is_enforced:
         lines.append("The untrained model, unmasked.")
-    for form, names in ("masked", traffic.masked_metrics), ("unmasked", traffic.unmasked_metrics):
-        lines += [f"Quality measures, {form}: {_names(sorted(names))}."] if names else []
+    if traffic.masked_metrics:
+        lines.append(f"Quality measures, masked: {_names(sorted(traffic.masked_metrics))}.")
+    if traffic.unmasked_metrics:
+        lines.append(f"{count(traffic.metric_reports, 'set')} of quality measures, unmasked: {_names(sorted(traffic.unmasked_metrics))}.")
     if traffic.has_comparison:
         lines.append("Your comparison of the shared model with one trained here alone, unmasked.")
     samples, held_out = (sum(one[part] for one in traffic.samples.values()) for part in (0, 1))
@@ -151,24 +171,30 @@ def _describe_traffic(traffic: SiteTraffic, plain: PlainTerms | None) -> list[st
     return lines
 
 
-def _describe_sums(traffic: SiteTraffic, offer: Offer, site: str) -> list[str]:
-    names = {slot: one.name for one in (offer.cohort.sites if offer.cohort else ()) for slot in one.indexes}
+def _describe_sums(traffic: SiteTraffic, offers: Sequence[Offer], site: str) -> list[str]:
+    """Name the partners in each sum. The audit log has only slots, so a slot that has changed hands gets all of its names."""
+    rosters = [{slot: one.name for one in offer.cohort.sites for slot in one.indexes} for offer in offers if offer.cohort]
+    names = {slot: " or ".join(dict.fromkeys(one.get(slot, "the organizer") for one in rosters)) for roster in rosters for slot in roster}
     groups: dict[tuple[str, ...], set[int]] = {}
     for slots, rounds in traffic.sums.items():
         groups.setdefault(tuple(sorted({names.get(slot, "the organizer") for slot in slots} - {site})), set()).update(rounds)
     lines = [
-        f"{_names(partners) or 'Nobody'} ({count(len(rounds), 'round') if rounds else 'quality measures only'})."
+        f"{_names(partners) or 'Nobody'} ({count(len(rounds), 'answer') if rounds else 'quality measures only'})."
         for partners, rounds in sorted(groups.items(), key=lambda group: len(group[0]))
     ]
     if len(lines) > 3:
         lines[2:] = [f"{len(lines) - 2} other groups, none of them smaller; see the audit log."]
-    if len(groups) > 1:
-        lines.append("The partners varied. Subtracting such sums can reveal one site's part.")
+    if len(groups) > 1 or (groups and any(one != rosters[0] for one in rosters)):
+        lines.append("The partners varied. Comparing the totals can reveal one site's part.")
     elif groups:
-        lines.append("Masked values can be read only as part of such a sum, unless the partners help the organizer.")
+        lines.append("Masked answers are scrambled so that they can be read only after being added to the partners' answers.")
     if traffic.unmasked or traffic.unmasked_metrics:
         lines.append(f"{'' if groups else 'Nobody. '}The organizer could read this site's own unmasked answers.")
     return lines
+
+
+def _distinct(texts: Iterable[str], limit: int) -> list[str]:
+    return [_short(text, limit) for text in dict.fromkeys(texts) if text.strip()]
 
 
 def _short(text: str, limit: int) -> str:

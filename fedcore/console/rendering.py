@@ -31,14 +31,9 @@ def sentence(text: str) -> str:
     return text[:1].upper() + text[1:] if first.isalpha() and first not in {"fedcore", "pip"} else text
 
 
-def ending(why: str) -> str:
-    """Return how a job has ended, for a place that already says that it has."""
-    return sentence(why.removeprefix("the job has ended: "))
-
-
 @cache
 def _environment() -> Environment:
     loader = PackageLoader("fedcore.console")
     environment = Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
-    environment.filters.update(when=when, sentence=sentence, ending=ending, counted=count, size=size)
+    environment.filters.update(when=when, sentence=sentence, counted=count, size=size)
     return environment

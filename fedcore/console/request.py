@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING
 
-from fedcore.console.wording import PlainTerms
+from fedcore.console.wording import PlainTerms, Tag, describe_end
+from fedcore.protocol.reasons import Phase
+from fedcore.sites.offers import DELIVERING, QUEUED
 from fedcore.sites.records import Sharing
 
 if TYPE_CHECKING:
@@ -15,13 +17,6 @@ _PATIENCE_SECONDS = 10.0
 """How long a page waits for the runner to take up a decision, which it normally does within a second."""
 
 
-class Tag(NamedTuple):
-    """A job's state in a few words, and its color."""
-
-    text: str
-    tone: Literal["action", "good", "bad", "plain"]
-
-
 @dataclass(frozen=True, slots=True)
 class JobRequest:
     """A job with the decisions about it, at the time ``now`` in seconds since 1970."""
@@ -29,6 +24,8 @@ class JobRequest:
     job: JobRecord
     decisions: Decisions
     now: float
+    is_offline: bool = False
+    """Whether the hub cannot be reached, so that the offer may be out of date."""
 
     @property
     def title(self) -> str:
@@ -83,38 +80,67 @@ class JobRequest:
     @property
     def is_busy(self) -> bool:
         """Whether the page is about to change. It then reloads itself, and has no fields whose input would be lost."""
+        return self.is_trying or "archive" in self.job.needs or self._is_behind
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether the runner has yet to take up the latest decision."""
         job, history = self.job, self.decisions.history
         recent = history[-1].action if history and abs(self.now - history[-1].at) < _PATIENCE_SECONDS else ""
         is_running = job.state not in {"declined", "refused"}
-        is_unread = self.can_review and (review := self.decisions.review) is not None and review.code_sha256 == job.code_sha256
+        is_unread = self.can_review and (review := self.decisions.review) is not None and review.covers(job)
         is_behind = {"approved": self.needs_consent, "reviewed": is_unread, "declined": is_running, "withdrew": is_running}
-        return self.is_trying or "archive" in job.needs or is_behind.get(recent, False)
+        return is_behind.get(recent, False)
 
     @property
     def sharing(self) -> Sharing:
         """What else leaves the site. None marks a choice that is still open."""
-        fixed, approval = self.job.sharing, self.decisions.approval
+        approval = self.decisions.approval
         chosen = Sharing() if self.needs_consent else Sharing(metrics=(), comparison=False) if approval is None else approval.sharing
-        return chosen.model_copy(update=fixed.model_dump(exclude_none=True))
+        return self.job.sharing.over(chosen)
 
     @property
     def tag(self) -> Tag:
         """The state for lists and headings."""
         job = self.job
+        if job.state == "ended":
+            return describe_end(job.why)
+        if self._is_behind:
+            return Tag("Decision recorded", "plain")
         match job.state:
-            case "waiting" if job.trial is not None and job.trial.state == "failed":
-                return Tag("Trial failed", "bad")
-            case "waiting" if self.needs_consent:
-                return Tag("Needs your decision", "action")
             case "waiting":
-                return Tag("Needs a code review", "action") if self.can_review else Tag("Being checked", "plain")
+                return self._waiting_tag()
             case "approved":
-                return Tag("Approved", "good")
+                return self._approved_tag()
             case "declined":
-                return Tag("Declined" if job.approved_at is None else "Withdrawn", "plain")
+                has_withdrawn = any(one.action == "withdrew" for one in self.decisions.history)
+                return Tag("Withdrawn" if has_withdrawn else "Declined", "plain")
             case "refused":
                 return Tag("Refused by your site", "bad")
             case "paused":
                 return Tag("Paused", "bad")
-            case "ended":
-                return Tag("Ended", "plain")
+
+    def _waiting_tag(self) -> Tag:
+        if self.is_trying and not self.should_request_trial:
+            return Tag("Being checked", "plain")
+        if self.job.trial is not None and self.job.trial.state == "failed":
+            return Tag("Trial failed", "bad")
+        if self.needs_consent:
+            return Tag("Needs your decision", "action")
+        return Tag("Needs a code review", "action") if self.can_review else Tag("Being checked", "plain")
+
+    def _approved_tag(self) -> Tag:
+        job, phase = self.job, self.job.offer.phase
+        if self.is_offline:
+            return Tag("No connection", "bad", "Your site cannot reach the organizer. It keeps trying, and the approval still holds.")
+        if job.why:
+            return Tag("Approved", "good", f"{job.why}.")
+        if phase in {DELIVERING, Phase.SUCCEEDED, Phase.FAILED}:
+            return Tag("Ending", "plain", "The job is ending.")
+        if phase not in {QUEUED, Phase.STARTING}:
+            if job.started_at is None:
+                return Tag("Approved", "good", "Your site is about to join the job.")
+            return Tag("Running", "good", "The job is running. Its results will be under History.")
+        if phase == QUEUED and job.started_at is not None:
+            return Tag("Waiting to continue", "plain", "The job has started, and is now waiting for a partner or for its turn.")
+        return Tag("Approved", "good", "The job runs when the organizer and enough partners are ready.")

@@ -29,11 +29,11 @@ class SiteTraffic:
     """Number of masked answers, including repeated ones."""
     unmasked: int = 0
     answer_bytes: int = 0
-    rounds: set[int] = field(default_factory=set)
-    """Rounds with an answer."""
     has_initial_weights: bool = False
     masked_metrics: set[str] = field(default_factory=set)
     unmasked_metrics: set[str] = field(default_factory=set)
+    metric_reports: int = 0
+    """Number of messages with unmasked metrics, including repeated ones."""
     has_comparison: bool = False
     sums: dict[frozenset[int], set[int]] = field(default_factory=dict)
     """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only shared sums of metrics."""
@@ -72,10 +72,10 @@ class SiteTraffic:
             self.masked += "sum" in report
             self.unmasked += "sum" not in report
             self.answer_bytes += line["bytes"]
-            self.rounds.add(line["round"])
-        self.unmasked_metrics.update(*(report.get(part, ()) for part in ("metrics", "statistics", "train_metrics")))
-        if TRAIN_LOSS in report:
-            self.unmasked_metrics.add("loss")
+        names = [name for part in ("metrics", "statistics", "train_metrics") for name in report.get(part, ())]
+        names += ["loss"] * (TRAIN_LOSS in report)
+        self.unmasked_metrics.update(names)
+        self.metric_reports += bool(names)
         self.has_comparison |= any(one.get("metrics") for one in report.get("scores", ()))
 
 

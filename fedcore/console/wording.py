@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore._util.text import count
+from fedcore.console.rendering import sentence
+from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
+from fedcore.sites.offers import DELIVERING
 
 if TYPE_CHECKING:
     from fedcore.protocol.disclosure import Level
@@ -17,6 +20,26 @@ LEVELS: dict[Level, str] = {
     "detailed": "Details that can show individuals",
 }
 ALWAYS_LEAVES = "The number of records used, how long each step takes, and whether it fails. The organizer can read these directly."
+
+
+class Tag(NamedTuple):
+    """A job's state in a few words, its color, and a sentence that explains it."""
+
+    text: str
+    tone: Literal["action", "good", "bad", "plain"]
+    detail: str = ""
+
+
+def describe_end(why: str) -> Tag:
+    """Return how a job has ended, given its `JobRecord.why`."""
+    reason = why.removeprefix("the job has ended: ")
+    if reason == EndReason.INTERRUPTED:
+        return Tag("Stopped", "plain", "The organizer stopped the job.")
+    if reason in {Phase.SUCCEEDED, DELIVERING, *(one for one, code in EXIT_CODE.items() if code == 0)}:
+        return Tag("Completed", "good", "The job was completed.")
+    if reason in {Phase.FAILED, *EndReason}:
+        return Tag("Failed", "bad", f"The job failed{'' if reason == Phase.FAILED else f' ({reason})'}. The organizer can tell you why.")
+    return Tag("Ended", "plain", reason and f"{sentence(reason).rstrip('.')}.")
 
 
 class _Work(NamedTuple):
@@ -74,8 +97,9 @@ class PlainTerms:
     @property
     def leaves(self) -> str:
         """What the job's rounds send."""
-        rounds = "" if self.offer.evaluate_only else f" Your site answers in up to {count(self.offer.rounds, 'round')}."
-        return self.work.leaves + rounds
+        if self.offer.evaluate_only:
+            return f"{self.work.leaves} It tests up to {self.offer.rounds + 1} versions of the model."
+        return f"{self.work.leaves} Your site is asked for up to {count(self.offer.rounds, 'such answer')}."
 
     @property
     def visibility(self) -> str:
@@ -85,8 +109,8 @@ class PlainTerms:
         if not self.offer.masked:
             return "The organizer sees your site's own answers, unmasked. Every partner gets the combined results."
         return (
-            "Your answers are masked: the organizer can read only their sum with your partners' answers, provided that the partners' keys "
-            "are genuine and the partners do not help it. Every partner gets the combined results."
+            "Your answers are masked: they are scrambled so that the organizer can read them only after adding them to your partners' "
+            "answers. Every partner gets the combined results."
         )
 
     @property
@@ -102,14 +126,30 @@ class PlainTerms:
         else:
             risks = [f"Your files stay here, but what leaves is not guaranteed to be anonymous. {self.work.risk}".strip(), trust]
         unchecked = "All of this assumes that the code does what its author says. FedCore cannot stop it from sending anything else."
-        return risks + self._weak_sums() + ([] if self.is_enforced else [unchecked])
+        return [risks[0], self._masking(), *self._weak_sums(), *risks[1:], *([] if self.is_enforced else [unchecked])]
+
+    @property
+    def is_masked(self) -> bool:
+        """Whether this site's answers are masked. Those of a validation site never are."""
+        return self.offer.masked and not self.offer.evaluate_only
+
+    def _masking(self) -> str:
+        if self.is_masked:
+            return (
+                "Masking hides your site's part of each total, but not what the total itself reveals. "
+                "It fails if your partners help the organizer, or if someone poses as them."
+            )
+        exposed = "Without masking, the organizer sees your site's own figures"
+        if self.level == "noisy":
+            return f"{exposed}, protected only by the noise."
+        return f"{exposed}. That makes it easier to single out a person, and to compare your site with others."
 
     def _weak_sums(self) -> list[str]:
         if (cohort := self.offer.cohort) is None:
             return []
         risks = []
         if cohort.min_epochs < self.offer.epochs / 2:
-            risks.append("Your partners may be told to train much less than you. The sum then hardly hides your part.")
+            risks.append("Your partners may be told to train much less than you. The total then hardly hides your part.")
         if (cohort.per_round or cohort.workers) < cohort.workers:
-            risks.append("The partners change from round to round. Comparing the sums can reveal your part.")
+            risks.append("The partners change from one answer to the next. Comparing the totals can reveal your part.")
         return risks

@@ -44,6 +44,7 @@ def summarize_evaluation(
     }
     # Drop validation metrics named `test_*`: they would be mistaken for test-set results.
     hidden = [name for name in (*own_names, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
+    unmasked = own if state.spec.masking is None else {}  # a masked sum always has several organizations
     event = VersionEvaluated(
         version=version,
         samples=validation.samples,
@@ -54,6 +55,7 @@ def summarize_evaluation(
         metrics=_merge(values, hidden, tested.values) | server,
         server=[*server] or None,
         metric_samples=_merge(find_partial(own.values(), values, pooled), hidden, find_partial(tests.values(), *tested[:2])) or None,
+        single_site=[*_merge(_find_sole_sites(state.spec, unmasked), hidden, _find_sole_sites(state.spec, tests))] or None,
         failed=[*_merge(dict.fromkeys(validation.failed), hidden, dict.fromkeys(test.failed))] or None,
         noisy=[name for name in values if name not in hidden and state.has_noisy_metrics] or None,
         pooled=[*_merge(dict.fromkeys(pooled), hidden, dict.fromkeys(tested.pooled))] or None,
@@ -69,6 +71,18 @@ def note_evaluation(state: SharedState, features: Iterable[Feature], event: Vers
         event = feature.on_evaluated(event)
     state.metrics, state.metrics_version, state.evaluation = dict(event.metrics), event.version, event
     return event
+
+
+def _find_sole_sites(spec: Spec, given: Mapping[int, ClientMetrics]) -> dict[str, str]:
+    """Return the site of each metric that nobody else has reported, in a job with several sites."""
+    if len(spec.workers.sites) <= 1:
+        return {}
+    sites = {index: site.name for site in spec.workers.sites for index in site.slots}
+    holders: dict[str, set[str]] = {}
+    for index, one in given.items():
+        for name in (*one.metrics, *(one.statistics or ())):
+            holders.setdefault(name, set()).add(sites.get(index, ""))
+    return {name: site for name, (site, *others) in sorted(holders.items()) if site and not others}
 
 
 def _merge(own: Mapping[str, Any], hidden: Sequence[str], tests: Mapping[str, Any]) -> dict[str, Any]:

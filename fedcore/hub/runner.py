@@ -182,6 +182,7 @@ class HubRunner:
             submitted=request.submitted,
             pending=() if status.has_ended else tuple(self._readiness(job).pending),
             phase=DELIVERING if site in status.undelivered else status.phase,
+            stopped=request.stopped and status.phase == "Failed",
             restarts=status.continuations,
         )
 

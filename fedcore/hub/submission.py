@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import InvalidJobError, check_draft
 from fedcore.tasks.digest import hash_code
 from fedcore.tasks.disclosure import ANALYSES
-from fedcore.tasks.project import FLOWER_ENTRYPOINTS
+from fedcore.tasks.project import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -72,12 +73,7 @@ def assign_sites(draft: Draft, known: Collection[str], sites: Sequence[str] = ()
 
 def has_task(spec: Spec, names: Collection[str]) -> bool:
     """Return whether the task's code is among these files, which are relative paths. If not, it is built in or installed."""
-    if spec.task.worker_entrypoint.startswith(FLOWER_ENTRYPOINTS):
-        return "pyproject.toml" in names
-    module, colon, _ = spec.task.worker_entrypoint.partition(":")
-    path = module.replace(".", "/")
-    sources = (f"{path}.py", f"{path}/__init__.py") if colon else (module.removeprefix("./"),)
-    return not module.startswith("fedcore.") and any(source in names for source in sources)
+    return has_entrypoint(names, spec.task.worker_entrypoint)
 
 
 def find_data_files(names: Iterable[str]) -> list[str]:
@@ -129,5 +125,7 @@ def _find_problems(spec: Spec, shipped: Collection[str]) -> Iterator[tuple[str, 
     for field, limit in {"aggregation.maxNorm": spec.aggregation.max_norm, "transport.maxChange": spec.transport.max_change}.items():
         if limit is not None and spec.masking is not None:
             yield field, "sites refuse this with secure aggregation, since a rejection reveals something; use spec.aggregation.clipNorm"
+    if ":" in (entrypoint := spec.task.worker_entrypoint) and (top := re.split("[.:]", entrypoint)[0]) in sys.stdlib_module_names:
+        yield "task.entrypoint", f"{top} is a module of Python's standard library; rename yours"
     if shipped and spec.workers.code.may_differ:
         yield "workers.code.mayDiffer", "applies only to installed code; remove it, since all sites run exactly the submitted files"

@@ -470,7 +470,7 @@ class VersionEvaluated(Event):
 
     omitted_if_none = frozenset(
         {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details", "resolution"}
-        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final"}
+        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final", "single_site"}
     )
 
     event: Literal["evaluated"] = "evaluated"
@@ -487,6 +487,8 @@ class VersionEvaluated(Event):
     """The metrics by name. Those that are not in ``pooled`` or ``server`` are means of the workers' values, weighted by samples."""
     metric_samples: Mapping[str, int] | None = None
     """Number of samples behind each metric that only some of the workers have reported."""
+    single_site: list[str] | None = None
+    """Names of the metrics that only one of several sites has reported. They are left out of the results that the sites get."""
     failed: list[str] | None = None
     """Names of the metrics that have no value, because they were NaN or infinite at some worker."""
     pooled: list[str] | None = None

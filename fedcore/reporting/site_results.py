@@ -12,7 +12,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.protocol.reasons import Phase
+from fedcore.protocol.events import RoundClosed, RoundOpened, RunStarted, SpecChanged, UpdateReceived, VersionEvaluated
+from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
 from fedcore.reporting.html_page import Page, render
@@ -24,8 +25,10 @@ from fedcore.reporting.summary import describe_caveats, summarize
 from fedcore.shipping.archive import pack_files
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
+
+    from fedcore.protocol.events import Event
 
 _ENDING = ("schema", "job", "aggregation", "run_id", "phase", "reason", "rounds_completed", "rounds_target", "duration_s")
 _SHARED = (
@@ -48,7 +51,8 @@ def pack_results(run_dir: Path) -> bytes:
     OSError
         The run directory cannot be read.
     """
-    summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir, job=run_dir.name)
+    events = _SharedEvents(run_dir)
+    summary = summarize(events, run_dir=run_dir, job=run_dir.name)
     summary = {key: value for key, value in summary.items() if key in _SHARED}
     if (end := read_end(run_dir)) is not None:  # only the supervisor may have recorded it
         summary |= {"phase": str(end.phase), "reason": end.reason}
@@ -57,7 +61,8 @@ def pack_results(run_dir: Path) -> bytes:
     if summary["phase"] == Phase.SUCCEEDED:
         files, omitted = _select(result_files(run_dir))
         summary |= {"files_omitted": omitted[:_MAX_FILES]} if omitted else {}
-        page = _with_results(page, run_dir, summary, files)
+        summary |= {"metrics_omitted": sorted(events.omitted)} if events.omitted else {}
+        page = _with_results(page, events, summary, files)
     else:
         summary = {key: summary[key] for key in _ENDING}
     html = render(page).encode()
@@ -65,6 +70,49 @@ def pack_results(run_dir: Path) -> bytes:
         html = render(replace(page, sections=[replace(one, pictures=()) for one in page.sections])).encode()
     text = json.dumps(summary, indent=1, ensure_ascii=False) + "\n"
     return pack_files({**{path.name: path.read_bytes() for path in files}, REPORT: html, SUMMARY: text.encode()})
+
+
+class _SharedEvents:
+    """The events of a run, without the values of the job's metrics that are in fact those of a single site."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / EVENTS
+        self.omitted: set[str] = set()
+
+    def __iter__(self) -> Iterator[Event]:
+        sites: dict[str, str] = {}
+        holders: dict[str, set[str]] = {}  # of the open round's unmasked training metrics
+        unranked: set[int] = set()  # versions whose main metric is left out
+        for event in read_events(self._path):
+            changes: dict[str, Any] = {}
+            match event:
+                case RunStarted() | SpecChanged():
+                    sites = {worker: name.removesuffix(f" ({worker})") for worker, name in (event.sites or {}).items()}
+                    sites = sites if len(set(sites.values())) > 1 else {}
+                case RoundOpened():
+                    holders = {}
+                case UpdateReceived(result=Result.ACCEPTED):
+                    for name in [*(event.train_metrics or ()), *["loss"] * (event.train_loss is not None)]:
+                        holders.setdefault(name, set()).add(sites.get(event.worker, ""))
+                case RoundClosed():
+                    names = [name for name, (site, *others) in holders.items() if site and not others]
+                    self.omitted.update(f"training {name}" for name in names)
+                    changes = _without(event, names, "train_metrics") | ({"train_loss": None} if "loss" in names else {})
+                case VersionEvaluated():
+                    names = event.single_site or []
+                    self.omitted.update(names)
+                    changes = _without(event, names, "metrics", "details", "resolution", "metric_samples")
+                    if event.main_metric in names:
+                        unranked.add(event.version)
+                    if unranked & {event.version, event.best_version}:
+                        changes |= dict.fromkeys(("main_metric", "mode", "best_version", "reached_target"))
+                case _:
+                    pass
+            yield event.model_copy(update=changes) if changes else event
+
+
+def _without(event: Event, names: Sequence[str], *fields: str) -> dict[str, Any]:
+    return {field: {name: value for name, value in (getattr(event, field) or {}).items() if name not in names} for field in fields}
 
 
 def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
@@ -79,9 +127,9 @@ def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
     return sorted(chosen), [path.name for path in files if path not in chosen]
 
 
-def _with_results(page: Page, run_dir: Path, summary: Mapping[str, Any], files: Sequence[Path]) -> Page:
+def _with_results(page: Page, events: _SharedEvents, summary: Mapping[str, Any], files: Sequence[Path]) -> Page:
     builder = RunHistoryBuilder()
-    for event in read_events(run_dir / EVENTS):
+    for event in events:
         builder.feed(event)
     history = replace(builder.history(), sites=(), missing_baselines=())
     plots, pictures = model_plots(history), {}
@@ -90,6 +138,8 @@ def _with_results(page: Page, run_dir: Path, summary: Mapping[str, Any], files: 
 
         pictures = draw_models(plots)
     notes = describe_caveats(summary)
+    if names := summary.get("metrics_omitted"):
+        notes.append(f"Values of {first_names(names, 8)} that come from a single site are left out. Only the organizer has them.")
     if omitted := summary.get("files_omitted"):
         notes.append(f"Not included: {first_names(omitted, 5)}. Ask the organizer for these files.")
     model = [replace(section, code="") for section in model_sections(summary, history, plots, pictures)]

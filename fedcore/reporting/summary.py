@@ -228,7 +228,7 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
     if (
         summary.get("evaluators")
         and summary["metrics"] is not None
-        and not any(name.startswith(TEST_PREFIX) for name in summary["metrics"])
+        and not any(name.startswith(TEST_PREFIX) for name in (*summary["metrics"], *summary.get("metrics_omitted", ())))
     ):
         whose = first_names(summary.get("validation_sites", ["workers.evaluators"]), 5)
         sentences.append(f"no worker of {whose} has sent metrics of the final model, so there is no result on the test set")

@@ -5,22 +5,22 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import sys
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore.sites.approved_files import describe_changes
 from fedcore.sites.policy import ApprovedTerms, WorkLimits
 from fedcore.sites.records import DataUse, Finding, Sharing
+from fedcore.spec.models import MAX_PARAMETER_CHARS
 from fedcore.tasks.disclosure import ANALYSES, is_built_in
-from fedcore.tasks.project import FLOWER_ENTRYPOINTS
+from fedcore.tasks.project import has_entrypoint
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from fedcore.sites.offers import CohortTerms, Offer
     from fedcore.sites.policy import Grant, Reveal, SitePolicy
-    from fedcore.sites.records import Approval, CodeSource, Decisions, JobRecord, Step
+    from fedcore.sites.records import Approval, CodeSource, Decisions, JobRecord, PooledData, Step
 
 NO_HUB_CODE = "this site accepts no code from the hub"
 _OFFERED_AGAIN = "a job with this name was approved automatically before, and another run or other slots would get all answers again"
@@ -49,10 +49,12 @@ def names_entrypoint(policy: SitePolicy, offer: Offer) -> bool:
 def admit(policy: SitePolicy, job: JobRecord) -> Grant:
     """Return what the policy allows a job. Raise ValueError with all violations if no approval could help."""
     offer, rule = job.offer, policy.rule_for(job.offer)
+    if job.source == "built-in" and any(len(value) > MAX_PARAMETER_CHARS for value in offer.parameters.values()):  # they are parsed here
+        raise ValueError(f"one of its parameters has more than {MAX_PARAMETER_CHARS} characters")
     problems = rule.check(offer, job.code_sha256)
     if job.source == "hub" and not policy.code_reviewers:
         problems.append(f"{NO_HUB_CODE}; its administrator can allow reviewed code with fedcore site allow-code NAME")
-    elif job.source == "hub" and job.files and not _is_in_archive(offer.entrypoint, job.files):
+    elif job.source == "hub" and job.files and not has_entrypoint(job.files, offer.entrypoint):
         problems.append(f"{offer.entrypoint} is not in its archive, so other code would run than a reviewer is shown")
     elif job.source == "installed" and offer.entrypoint.startswith(ANALYSES) and not names_entrypoint(policy, offer):
         problems.append(f"this installation lacks {offer.entrypoint}; install the organizer's version of FedCore with the extra tables")
@@ -67,17 +69,6 @@ def admit(policy: SitePolicy, job: JobRecord) -> Grant:
     if grant is None or problems:
         raise ValueError("; ".join(problems))
     return grant
-
-
-def _is_in_archive(entrypoint: str, files: Collection[str]) -> bool:
-    module, colon, _ = entrypoint.partition(":")
-    if not colon:
-        return module.removeprefix("./") in files
-    if entrypoint.startswith(FLOWER_ENTRYPOINTS):
-        return "pyproject.toml" in files
-    path = module.replace(".", "/")
-    is_shadowed = module.partition(".")[0] in {"fedcore", *sys.stdlib_module_names}
-    return not is_shadowed and (f"{path}.py" in files or f"{path}/__init__.py" in files)
 
 
 def is_automatic(grant: Grant, job: JobRecord) -> bool:
@@ -154,14 +145,18 @@ def fixed_sharing(policy: SitePolicy, grant: Grant) -> Sharing:
 def find_reveal(policy: SitePolicy, job: JobRecord, approval: Approval | None) -> Reveal:
     """Return what the job's workers reveal besides weights."""
     chosen = Sharing() if approval is None else approval.sharing
-    return policy.reveal.model_copy(update=chosen.model_dump(exclude_none=True) | job.sharing.model_dump(exclude_none=True))
+    return policy.reveal.model_copy(update=job.sharing.over(chosen).model_dump(exclude_none=True))
 
 
 def describe_withheld(offer: Offer, reveal: Reveal) -> str:
     """Return a sentence on what the organizer has asked for and will not get, or an empty string."""
     withheld = [name for name in offer.metrics if name not in reveal.metrics]
+    effect = ""
+    if withheld and offer.cohort is not None:
+        effect = " With secure aggregation, that removes these metrics for all sites"
+        effect += "." if offer.cohort.organizations <= 3 else ", unless enough others share them and accept sums without this site."
     withheld += ["its comparison with training alone"] if offer.has_baselines and not reveal.comparison else []
-    return f"This site will not share {', '.join(withheld)[:400]}." if withheld else ""
+    return f"This site will not share {', '.join(withheld)[:400]}.{effect}" if withheld else ""
 
 
 def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:
@@ -169,19 +164,29 @@ def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, 
 
     Names, parameters and code are not compared, because changing them slightly would avoid the warning.
     """
-    if (own := job.contribution) is None:
+    if (own := job.contribution) is None or (job.offer.evaluate_only and not own.partners):
         return ()
     # Once the site has agreed to a job, the warning belongs to those that come later.
     since = next((one.at for one in job.contributions if one.is_like(own)), math.inf)
-    found: dict[tuple[str, ...], str] = {}
+    if job.offer.evaluate_only:
+        since = job.approved_at or since
+    found: list[tuple[PooledData, str]] = []
     for other in others:
         for earlier in () if other.state == "ended" and other.started_at is None else other.contributions:
             if other is job and set(earlier.partners) <= set(job.offer.partners):
                 continue
             is_disjoint = earlier.columns is not None and own.columns is not None and set(earlier.columns).isdisjoint(own.columns)
-            if earlier.at < since and earlier.dataset == own.dataset and earlier.partners != own.partners and not is_disjoint:
-                found.setdefault(earlier.partners, other.offer.name)
-    return tuple(_describe_repeat(name, frozenset(before), frozenset(own.partners)) for before, name in found.items())
+            if earlier.at < since and earlier.dataset == own.dataset and not is_disjoint:
+                found.append((earlier, other.offer.name))
+    by_similarity = sorted(found, key=lambda one: (one[0].columns == own.columns, -one[0].at))
+    names = {_compare_partners(earlier, own): name for earlier, name in by_similarity}
+    return tuple(_describe_repeat(name, before, now) for (before, now), name in names.items() if before != now)
+
+
+def _compare_partners(earlier: PooledData, later: PooledData) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the partners of both jobs. A suspension is only the hub's claim, so it can add a difference but not remove one."""
+    before, now = (frozenset(one.partners).difference(one.suspended) for one in (earlier, later))
+    return (before, now) if before != now else (frozenset(earlier.partners), frozenset(later.partners))
 
 
 def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> Finding:

@@ -7,6 +7,7 @@ import os
 import shutil
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
     from fedcore.sites.records import JobRecord
 
 REPORT, RECEIPT = "report.json", "receipt.html"
-EARLIER_MODEL, EARLIER_RESULTS = "earlier-model.safetensors", "earlier-results"
-"""What a run had produced before it was continued."""
+EARLIER = "earlier"
+"""Has a numbered folder with the model, the results and the report from before each continuation."""
 
 
 def read_restarts(folder: Path) -> int | None:
@@ -38,13 +39,14 @@ def read_restarts(folder: Path) -> int | None:
 
 
 def reopen_folder(folder: Path) -> None:
-    """Set aside what the job has produced so far."""
-    with suppress(FileNotFoundError):
-        (folder / MODEL).replace(folder / EARLIER_MODEL)
-    if (folder / RESULTS).exists():
-        shutil.rmtree(folder / EARLIER_RESULTS, ignore_errors=True)
-        (folder / RESULTS).rename(folder / EARLIER_RESULTS)
-    (folder / REPORT).unlink(missing_ok=True)
+    """Set aside what a job that has ended has produced. If this is interrupted, the next call completes it."""
+    if not (folder / REPORT).exists():
+        return
+    target = next(path for path in (folder / EARLIER / str(number) for number in count(1)) if not (path / REPORT).exists())
+    target.mkdir(parents=True, exist_ok=True)
+    for name in MODEL, RESULTS, REPORT:
+        with suppress(FileNotFoundError):
+            (folder / name).rename(target / name)
 
 
 def store_results(folder: Path, archive: bytes) -> None:
@@ -64,14 +66,16 @@ def store_results(folder: Path, archive: bytes) -> None:
 
 def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restarts: int) -> str:
     """Write what this site did in a job that has ended. Return why its last request failed, or an empty string."""
-    offer, model = job.offer, folder / MODEL
+    offer, model = job.runs[-1], folder / MODEL
     updates: list[dict[str, Any]] = []
     joined: dict[str, Any] = {}
-    failure = ""
+    failure, code_sha256 = "", job.code_sha256
     for line in read_audit(audit):
         match line["event"] if line.get("id") == job.id else None:
             case "sent":
                 updates.append(line)
+            case "approved":
+                code_sha256 = line.get("code_sha256", code_sha256)
             case "joined":
                 joined = line
             case "asked" | "failed":
@@ -82,7 +86,7 @@ def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restart
         "hub": job.hub.url,
         "coordinatorKey": offer.coordinator_key,
         "entrypoint": offer.entrypoint,
-        "codeSha256": job.code_sha256,
+        "codeSha256": code_sha256,
         "parameters": offer.parameters,
         "dataset": joined.get("dataset"),
         "disclosure": joined.get("disclosure"),

@@ -46,7 +46,7 @@ SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refuse
 """What a site tells the hub about a job. ``waiting`` covers its trial too, whatever the outcome. A steward declines, and a policy refuses.
 ``done`` means that the job has ended, and that the site needs nothing more.
 """
-_PROGRESS = {"code", "phase", "restarts", "contested", "pending", "suspended"}
+_PROGRESS = {"code", "phase", "stopped", "restarts", "contested", "pending", "suspended"}
 _NOT_TERMS = {"uid", "name", "namespace", "path", "coordinator_key", "submitted", "spec_sha256", *_PROGRESS}
 """The fields of an `Offer` that locate the job or change while it runs. An approval covers all others."""
 _NOT_SETTINGS = {"run_id", "index", "evaluator", "parameters", "privacy", "dataset", "disclosure", "masking.entrypoint"}
@@ -222,6 +222,8 @@ class Offer(_Message):
     suspended: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     """Sites that the organizer excludes."""
     phase: str = ""
+    stopped: bool = False
+    """Whether the phase is ``Failed`` because the organizer has stopped the job."""
     restarts: int = 0
     """How often the run has been resumed or, on a cluster, continued after its end."""
     contested: int = 0

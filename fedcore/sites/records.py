@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 from pydantic.alias_generators import to_camel
 
+from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore.protocol.disclosure import Level  # noqa: TC001 - pydantic reads the annotations
@@ -85,6 +86,10 @@ class Sharing(_Record):
     metrics: tuple[str, ...] | None = None
     comparison: bool | None = None
 
+    def over(self, chosen: Sharing) -> Sharing:
+        """Return these settings, with ``chosen`` filling in those that are open."""
+        return chosen.model_copy(update=self.model_dump(exclude_none=True))
+
 
 class PooledData(_Record):
     """Data that a site has agreed to combine with that of certain partners."""
@@ -92,11 +97,13 @@ class PooledData(_Record):
     dataset: str
     columns: tuple[str, ...] | None
     partners: tuple[str, ...]
+    suspended: tuple[str, ...] = ()
+    """The partners that are left out, according to the hub."""
     at: float = 0.0
 
     def is_like(self, other: PooledData) -> bool:
         """Return whether only the times differ."""
-        return (self.dataset, self.columns, self.partners) == (other.dataset, other.columns, other.partners)
+        return self.model_copy(update={"at": other.at}) == other
 
 
 class JobRecord(_Record):
@@ -147,23 +154,26 @@ class JobRecord(_Record):
     started_at: float | None = None
     """When its first worker was started. If None, nothing has left the site."""
     ended_at: float | None = None
-    agreed: Offer | None = None
-    """The last offer that the site has agreed to, also automatically."""
+    runs: tuple[Offer, ...] = ()
+    """The terms under which its workers have run, oldest first. Reports and receipts describe these, whatever the hub offers later."""
+    continued: bool = False
+    """Whether it was reopened after its end, and no worker has started since. Its folder still has the earlier results."""
     contributions: tuple[PooledData, ...] = ()
     """What the site has agreed to. A hub cannot erase that by changing the offer."""
 
     @property
     def contribution(self) -> PooledData | None:
-        """What the present offer would combine, unless the site only evaluates."""
-        if self.use is None or self.offer.evaluate_only:
+        """What the present offer would combine. A validation site is not among the partners."""
+        if self.use is None:
             return None
-        partners = tuple(sorted(set(self.offer.partners) - set(self.offer.suspended)))
-        return PooledData(dataset=self.use.name, columns=self.use.columns, partners=partners)
+        partners = tuple(sorted(set(self.offer.partners)))
+        suspended = tuple(sorted(set(partners) & set(self.offer.suspended)))
+        return PooledData(dataset=self.use.name, columns=self.use.columns, partners=partners, suspended=suspended)
 
     def note_consent(self, now: float) -> None:
         """Remember that the site agrees to the present offer."""
-        self.approved_at, self.agreed = self.approved_at or now, self.offer
-        if (own := self.contribution) is not None and not any(own.is_like(one) for one in self.contributions):
+        self.approved_at, own = self.approved_at or now, self.contribution
+        if own is not None and not self.offer.evaluate_only and not any(own.is_like(one) for one in self.contributions):
             self.contributions += (own.model_copy(update={"at": now}),)
 
     @property
@@ -288,6 +298,10 @@ class SiteStore:
     def read_decisions(self) -> dict[str, Decisions]:
         """Return the decisions by the ID of the job."""
         return _read(self._decisions, _DECISIONS) or {}
+
+    def decisions_version(self) -> object:
+        """Return a value that changes with the decisions, without reading them."""
+        return fingerprint(self._decisions)
 
     @contextmanager
     def deciding(self, job_id: str) -> Iterator[Decisions]:

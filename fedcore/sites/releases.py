@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +12,7 @@ from fedcore.sites.records import SiteStore
 from fedcore.sites.steward import check_name
 
 if TYPE_CHECKING:
+    from fedcore.sites.records import Approval
     from fedcore.tables.statistics.releases import Release, ReleaseLog
 
 
@@ -36,6 +38,17 @@ class PendingRelease:
         if (site := SiteStore(self.state_dir).read_site()) is not None and site.audit:
             write_audit(Path(site.audit), "approved", release=self.release.id, dataset=self.log.dataset, by=by, risks=self.risks)
         self.log.approve(self.release)
+
+
+def release_approved(state_dir: Path, approval: Approval) -> None:
+    """Let out the releases that the steward's trial has shown, unless they have a risk that the steward has not accepted."""
+    from fedcore.tables.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
+
+    log = ReleaseLog(state_dir / "releases" / approval.dataset)
+    with suppress(ValueError, OSError):  # `fedcore site release` explains it
+        for release in log.pending():
+            if release.id in approval.releases and set(release.risks(log.released())) <= set(approval.accepted_risks):
+                log.approve(release)
 
 
 def pending_releases(state_dir: Path) -> list[PendingRelease]:

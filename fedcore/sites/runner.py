@@ -54,6 +54,7 @@ from fedcore.sites.offers import DELIVERING, MAX_JOBS, MAX_NOTE_CHARS, MAX_REASO
 from fedcore.sites.pauses import PauseReason
 from fedcore.sites.policy import REFUSED, read_policy
 from fedcore.sites.records import Decisions, JobRecord, SiteRecord, SiteStore
+from fedcore.sites.releases import release_approved
 from fedcore.sites.same_code import DIFFERS, find_difference, read_code
 from fedcore.sites.steward import MAX_MESSAGE_CHARS
 from fedcore.sites.terms import describe_terms
@@ -61,7 +62,6 @@ from fedcore.sites.trials import TRIAL, Trials
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.processes import last_line
 from fedcore.supervision.supervisor import Exited, SendSignal, StartProcess, StartsPaused, StopRequested, Supervisor, WorkersWanted
-from fedcore.tables.statistics.releases import ReleaseLog
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -86,7 +86,10 @@ _ENDED = {Phase.SUCCEEDED, Phase.FAILED}
 _WITHDRAWN = "the hub no longer offers it"
 _DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
 _ROLLED_BACK = "the coordinator says that it has to repeat rounds"
-_FAILED = "three requests have failed or were declined, and each tells the organizer something about the data; see the audit log"
+_FAILED = (
+    "three times, this site could not answer the organizer as expected. Even that can reveal something about the data, so the job is on "
+    "hold. Before you approve it again, ask your administrator to look up the causes in the audit log"
+)
 _REASONS_FOR_HUB = {
     "refused": "the policy of the site does not allow it",
     "waiting": "it is waiting for approval at the site",
@@ -216,6 +219,11 @@ class _Job:
                 return state
 
     @property
+    def is_reported(self) -> bool:
+        """Whether the hub is told its state. Even before the first answer, it has to know that the site still needs the results."""
+        return self.offered or (not self.withdrawn and self.record.started_at is not None and self.state_for_hub != "done")
+
+    @property
     def rank(self) -> tuple[bool, bool, float, str]:
         """Its place under ``maxJobs``. All sites must agree on it, or each could hold a job that waits for another."""
         return bool(self.offer.pending), self.offer.phase not in {Phase.RUNNING, DELIVERING}, self.offer.submitted, self.offer.uid
@@ -256,6 +264,7 @@ class SiteRunner:
         known = self._store.read_site() or SiteRecord(site=settings.site)
         self._jobs = {one.id: _Job(one, self._directory / one.id, one.offer, restarts=one.offer.restarts) for one in known.jobs}
         self._decisions: dict[str, Decisions] | None = self._store.read_decisions()
+        self._decisions_seen: object = None
         self._automatic = {(line["hub"], line["name"]): line for line in read_audit(self._store.folder / _AUTOMATIC)}
         self._written = ""
         self._unrecorded: deque[tuple[AuditEvent, dict[str, Any]]] = deque(maxlen=_UNRECORDED)
@@ -326,10 +335,10 @@ class SiteRunner:
         """Check for changes, and start and stop workers accordingly."""
         self._read_policy()
         self._flush_audit()
-        for hub in [self._settings.hub] if self._settings.hub is not None else self._policy.hubs if self._policy is not None else ():
-            if hub not in self._watchers:
-                self._watchers[hub] = HubWatcher(hub, self._settings.key, self._settings.ca_file)
-                self._watchers[hub].start()
+        hubs = [self._settings.hub] if self._settings.hub is not None else self._policy.hubs if self._policy is not None else ()
+        for hub in [hub for hub in hubs if hub not in self._watchers]:
+            self._watchers[hub] = HubWatcher(hub, self._settings.key, self._settings.ca_file)
+            self._watchers[hub].start()
         for watcher in self._watchers.values():
             if watcher.answer is not self._answers.get(watcher.hub):
                 self._take_answer(watcher.hub, watcher.answer)
@@ -337,6 +346,8 @@ class SiteRunner:
                 self._take_download(*watcher.downloaded.popleft())
         self._read_decisions()
         for job in list(self._jobs.values()):
+            if self._store.decisions_version() != self._decisions_seen:  # a long list of offers must not delay a withdrawal
+                self._read_decisions()
             if job.withdrawn:
                 self._retire(job)
             elif job.record.state != "ended":
@@ -369,6 +380,8 @@ class SiteRunner:
             self._log_problem("policy_unusable", "")
 
     def _read_decisions(self) -> None:
+        """Read what people have decided, and stop the jobs from which they have withdrawn."""
+        self._decisions_seen = self._store.decisions_version()
         try:
             self._decisions = self._store.read_decisions()
         except ValueError as error:
@@ -376,6 +389,9 @@ class SiteRunner:
             self._log_problem("decisions_unusable", str(error), message="nothing is allowed until it is corrected")
         else:
             self._log_problem("decisions_unusable", "")
+        for job in self._jobs.values():
+            if job.policy and self._decisions_on(job).declined:
+                self._stop(job)
 
     def _decisions_on(self, job: _Job) -> Decisions:
         return (self._decisions or {}).get(job.id) or Decisions()
@@ -401,10 +417,10 @@ class SiteRunner:
             job.offer, job.record.hub = offer, hub
             self._reopen(job)
             is_open = job.record.state != "ended" or job.record.why == _WITHDRAWN
-            if is_open and (job.folder / REPORT).exists():  # the site was killed before it had updated its records
-                self._end(job, after_stop(offer.phase).message)
+            if is_open and not job.record.continued and (job.folder / REPORT).exists():  # killed before it had updated its records
+                self._end(job, _describe_end(offer))
             elif is_open and offer.phase in _ENDED and not job.running:  # no worker has learned of the end
-                job.result, job.restarts = job.result or after_stop(offer.phase).message, offer.restarts
+                job.result, job.restarts = job.result or _describe_end(offer), offer.restarts
                 self._conclude(job)
         for job in [job for job in self._jobs.values() if job.record.hub == hub]:
             job.offered = job.id in offered
@@ -436,7 +452,7 @@ class SiteRunner:
     def _reopen(self, job: _Job) -> None:
         """Take part again in a job that is offered again, is continued after its end, or whose final model is still to be delivered."""
         record, is_fresh, job.just_ended = job.record, not job.just_ended, False
-        if not is_fresh or job.running or job.offer.phase in _ENDED:
+        if not is_fresh or job.running or record.continued or job.offer.phase in _ENDED:
             return
         if (restarts := read_restarts(job.folder)) is None and (record.state == "ended" or job.result):
             restarts = -1 if record.why == _WITHDRAWN else job.restarts
@@ -444,9 +460,7 @@ class SiteRunner:
         is_continued = restarts is not None and job.offer.restarts > restarts and job.offer.phase != DELIVERING
         if is_continued or (restarts is not None and (lacks_model or record.why == _WITHDRAWN)):
             job.reopened, job.has_no_results, job.result, job.policy = job.offer.phase == DELIVERING, False, "", ""
-            if (job.folder / REPORT).exists():
-                reopen_folder(job.folder)
-            record.state, record.why, record.ended_at = "waiting", "", None
+            record.state, record.why, record.ended_at, record.continued = "waiting", "", None, (job.folder / REPORT).exists()
 
     def _retire(self, job: _Job) -> None:
         """Stop a job that is no longer offered. It stays in the history if the site has decided on it."""
@@ -480,7 +494,7 @@ class SiteRunner:
         record.offer, job.withheld = job.offer, ""
         try:
             grant = job.grant = self._admit(job)
-        except ValueError as error:
+        except Exception as error:  # noqa: BLE001 - the offer is untrusted, and must not stop the site's other jobs
             job.grant, record.warnings, record.use = None, (), None if record.started_at is None else record.use
             record.trial_refused_at = decisions.trial_requested_at
             self._trials.cancel(record)
@@ -494,16 +508,16 @@ class SiteRunner:
             record.warnings = find_repeats(record, (other.record for other in self._jobs.values()))
             record.new_partners = has_new_partners(job.offer, (one.approval for one in (self._decisions or {}).values() if one.approval))
             decision = decide(grant, record, decisions, started=self._started, repeated=self._is_repeated(job))
-            if decision.state == "approved":
-                record.note_consent(time.time())
             decision = self._try(job, policy, decision)
             self._set_state(job, decision)
             if decision.state == "approved":
+                record.note_consent(time.time())  # only after the trial, or another job's warning would reveal that it has failed
                 reveal = find_reveal(policy, record, decisions.approval)
                 job.withheld = describe_withheld(job.offer, reveal) if grant.disclosure.has_metrics else ""
                 policy = policy.model_copy(update={"reveal": reveal})
                 wanted = narrow(policy, grant, record, job.folder).model_dump_json(by_alias=True, exclude_none=True)
-                self._approve_releases(job, grant)
+                if job.running and decisions.approval is not None and decisions.approval.releases:
+                    release_approved(self._directory, decisions.approval)
         record.terms = tuple(describe_terms(job.offer, policy, job.grant, decided=bool(wanted)))
         is_gone = job.offer.path and job.offer.phase in _ENDED  # behind a hub, no coordinator is left to tell its workers
         if job.running and (wanted != job.policy or job.offer.phase == QUEUED or is_gone):
@@ -566,15 +580,6 @@ class SiteRunner:
         why = "its trial has failed" if record.trial is not None and record.trial.state == "failed" else "its trial is running"
         return SiteDecision("waiting", decision.why or why, grant, (*decision.needs, "trial"))
 
-    def _approve_releases(self, job: _Job, grant: Grant) -> None:
-        """Let out the releases that the steward's trial has shown, unless they have a risk that the steward has not accepted."""
-        if job.running and (approval := self._decisions_on(job).approval) is not None and approval.releases:
-            log = ReleaseLog(self._directory / "releases" / grant.name)
-            with suppress(ValueError, OSError):  # `fedcore site release` explains it
-                for release in log.pending():
-                    if release.id in approval.releases and set(release.risks(log.released())) <= set(approval.accepted_risks):
-                        log.approve(release)
-
     def _is_repeated(self, job: _Job) -> bool:
         """Return whether a job would get new counts under a name that was already approved automatically."""
         first = self._automatic.get((job.record.hub.key, job.offer.name))
@@ -598,12 +603,13 @@ class SiteRunner:
             log_event("job", at="warning" if state == "paused" else "info", name=job.offer.name, state=state, why=why or None)
             people = {entry.action: entry.by for entry in decisions.history}
             checksums = {"spec_sha256": job.offer.spec_sha256, "code_sha256": record.code_sha256}
-            self._record(job, state, problem=why or None, told=job.public or None, by=people or None, **checksums)
+            risks = decisions.approval.accepted_risks if decisions.approval is not None and state == "approved" else ()
+            self._record(job, state, problem=why or None, told=job.public or None, by=people or None, risks=risks or None, **checksums)
 
     def _update_note(self, job: _Job) -> None:
         """Pass on what the organizer is to be told, once the audit log has it."""
         note = printable(f"{job.withheld} {self._decisions_on(job).note}".strip())[:MAX_NOTE_CHARS]
-        if note != job.note and job.offered and self._audit_failure is None:
+        if note != job.note and job.is_reported and self._audit_failure is None:
             self._record(job, "told", note=note)
             job.note = job.note if self._unrecorded else note
 
@@ -642,8 +648,12 @@ class SiteRunner:
         file = folder / "policy.json"
         if not file.exists() or file.read_bytes() != job.policy.encode():
             write_atomically(file, job.policy)
-        if not job.running:  # the history must have the job before anything leaves
-            job.record.started_at = job.record.started_at or time.time()
+        if (record := job.record).continued:
+            reopen_folder(folder)
+        is_new = not record.runs or record.runs[-1].terms != job.offer.terms
+        if is_new or not job.running:  # the history must have the job before anything leaves
+            record.started_at, record.continued = record.started_at or time.time(), False
+            record.runs += (job.offer,) if is_new else ()
             self._write_jobs()
 
     def _start(self, job: _Job, worker: str) -> None:
@@ -751,7 +761,7 @@ class SiteRunner:
 
     def _conclude(self, job: _Job) -> None:
         """End a job, with a report if the site has taken part."""
-        if job.record.started_at is not None:
+        if job.record.runs and not job.record.continued:
             failure = write_report(job.folder, job.record, self._audit, job.result, job.restarts)
             job.record.error = "" if (job.folder / MODEL).exists() else job.record.error or failure
         self._end(job, job.result)
@@ -761,7 +771,7 @@ class SiteRunner:
         self._trials.cancel(record)
         (job.folder / RECEIPT).unlink(missing_ok=True)
         record.state, record.why, record.needs, record.ended_at = "ended", why, (), time.time()
-        job.logged, job.public = ("ended", why), ""
+        record.continued, job.logged, job.public = False, ("ended", why), ""
         log_event("job", name=job.offer.name, state="ended", why=why, folder=record.started_at and str(job.folder))
         self._record(job, "ended", result=why)
 
@@ -793,7 +803,7 @@ class SiteRunner:
 
 def _report(jobs: list[_Job]) -> SiteReport:
     return SiteReport(
-        states={job.offer.uid: job.state_for_hub for job in jobs if job.offered},
+        states={job.offer.uid: job.state_for_hub for job in jobs if job.is_reported},
         notes={job.offer.uid: job.note for job in jobs if job.note},
         refused={job.offer.uid: printable(job.public)[:MAX_REASON_CHARS] for job in jobs if job.public},
         code={job.offer.uid: job.code for job in jobs if job.code},
@@ -816,6 +826,10 @@ def _read_error(log: Path, exited: Exited) -> str:
     with suppress(ValueError):
         message = str(json.loads(message))
     return message[:MAX_MESSAGE_CHARS] or exited.message or f"exit code {exited.exit_code}"
+
+
+def _describe_end(offer: Offer) -> str:
+    return after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase).message
 
 
 def _index(worker: str) -> int:

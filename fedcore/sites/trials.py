@@ -28,6 +28,8 @@ OFFER, POLICY, OUTCOME = "offer.json", "policy.json", "outcome.json"
 """Files in a trial's folder."""
 _MAX_TRIALS = 2
 """How many run at once without ``maxJobs``. Each loads the data, and a steward may approve a long queue in one sitting."""
+_SLOW_SECONDS = 600.0
+"""A trial that has run for this long no longer counts toward `_MAX_TRIALS`, so that it cannot block all others."""
 
 
 class Trials:
@@ -35,8 +37,8 @@ class Trials:
 
     def __init__(self, processes: SiteProcesses, folder: Path) -> None:
         self._processes, self._folder = processes, folder
-        self.running: set[str] = set()
-        """IDs of the jobs."""
+        self.running: dict[str, float] = {}
+        """When each has started, in monotonic seconds, by the ID of its job."""
         self.discard_folders()
 
     def update(self, job: JobRecord, policy: SitePolicy, grant: Grant, since: float) -> None:
@@ -48,7 +50,8 @@ class Trials:
             return
         self.cancel(job)
         job.trial, job.error = None, ""
-        if job.id in self.running or len(self.running) >= (policy.max_jobs or _MAX_TRIALS):
+        recent = sum(time.monotonic() - started < _SLOW_SECONDS for started in self.running.values())
+        if job.id in self.running or (len(self.running) >= policy.max_jobs if policy.max_jobs else recent >= _MAX_TRIALS):
             return
         job.trial = TrialOutcome(state="running", subject=subject, at=max(time.time(), since))
         try:
@@ -59,7 +62,7 @@ class Trials:
         except OSError as error:
             self._end(job, _failed(f"The trial cannot start: {error}.", "Ask your administrator to check the site's disk."))
         else:
-            self.running.add(job.id)
+            self.running[job.id] = time.monotonic()
 
     def cancel(self, job: JobRecord) -> None:
         """Kill a job's trial, if it is running."""
@@ -71,7 +74,7 @@ class Trials:
 
     def take_exit(self, job: JobRecord, exited: Exited) -> None:
         """Record the outcome of a trial whose process has ended."""
-        self.running.discard(job.id)
+        self.running.pop(job.id, None)
         folder = self._folder / job.id
         problem = f"The trial has ended without a result (exit code {exited.exit_code}). {last_line(folder / f'{TRIAL}.log')}"
         outcome = _failed(problem, "Ask your administrator to check the free memory, and the launcher if the policy has one.")

@@ -93,7 +93,7 @@ _VOLUME_KINDS = ("csi", "nfs", "ephemeral", "image", "configMap", "secret")
 _OPEN_OBJECT = {"type": "object", "additionalProperties": True, "description": "Volume source, as in a Kubernetes pod."}
 _IDENTIFIERS = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 _SCRIPT_PATH = r"^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$"
-_MAX_PARAMETER_CHARS = 4096
+MAX_PARAMETER_CHARS = 4096
 _ENTRYPOINT_OR_SCRIPT = "set exactly one of entrypoint and script"
 _CHECKSUM_NEEDS_FILE = "initialWeightsSha256 needs initialWeights"
 _SCRIPT_HAS_ARGS = "a script takes no parameters; use script.args"
@@ -189,8 +189,8 @@ class ScriptSpec(Model):
 
     @model_validator(mode="after")
     def _fits(self) -> Self:
-        if len(shlex.join(self.args)) > _MAX_PARAMETER_CHARS:
-            raise broken(("args", f"they are too long; allowed: {_MAX_PARAMETER_CHARS} characters together"))
+        if len(shlex.join(self.args)) > MAX_PARAMETER_CHARS:
+            raise broken(("args", f"they are too long; allowed: {MAX_PARAMETER_CHARS} characters together"))
         return self
 
 
@@ -215,7 +215,7 @@ class TaskSpec(Model):
     """Function that creates the task, as ``module:function``. The module must be importable in the worker's image."""
     script: ScriptSpec | None = None
     """Script to run instead of an entrypoint."""
-    parameters: dict[Name, Annotated[str, Field(max_length=4096)]] = Field({}, max_length=64)
+    parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field({}, max_length=64)
     """Strings that are passed to the task, for example its learning rate."""
     initial_weights: str | None = Field(None, min_length=1, max_length=512)
     """Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If
@@ -266,7 +266,7 @@ class StrategySpec(Model):
         str, Field(max_length=256, json_schema_extra={"pattern": f"^{_IDENTIFIERS}:{_IDENTIFIERS}$"}), AfterValidator(_entrypoint)
     ]
     """Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image."""
-    parameters: dict[Name, Annotated[str, Field(max_length=4096)]] = Field({}, max_length=64)
+    parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field({}, max_length=64)
     """Strings that are passed to the strategy. Sites do not see them."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern="^[A-Za-z][A-Za-z0-9_]*$")], ...] = Field(
         ("train",), min_length=1, max_length=16, strict=False

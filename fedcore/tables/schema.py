@@ -10,6 +10,7 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict
 
 from fedcore.tables import as_categories, stored_name
+from fedcore.tables.statistics.bounds import Bounds, with_bounds
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
@@ -56,6 +57,10 @@ class Column(BaseModel):
     """Estimated from group means; see `fedcore.tables.statistics.summary`. Empty if they would be inaccurate."""
     categories: dict[str, int] = {}
     """Number of records per category. Rare categories are merged under the empty name."""
+    bounds: Bounds | None = None
+    """Where the true counts lie, if sites have left out or merged records."""
+    caveat: str = ""
+    """How the statistics differ from those of the pooled records, if they do."""
 
 
 class Schema(BaseModel):
@@ -73,6 +78,7 @@ class Schema(BaseModel):
         Number of sites.
     columns : dict of str to Column
         Each column by name: its ``kind``, ``count``, ``missing``, ``mean``, ``std``, ``quantiles`` and ``categories``.
+        If sites have suppressed records, ``bounds`` and ``caveat`` say how far these can be off.
     outcome : tuple of str, or None
         Columns to predict, which are not encoded; from ``fedcore stats --outcome``.
     """
@@ -135,7 +141,7 @@ class Schema(BaseModel):
             rows=tuple(summary.rows or None for summary in summaries),
             people=sum(summary.people for summary in summaries),
             sites=sum(summary.sites for summary in summaries),
-            columns={name: _combine(name, summaries) for name in names},
+            columns={name: with_bounds(_combine(name, summaries), sum(one.rows for one in summaries)) for name in names},
             outcome=tuple(outcome) or None,
         )
 

@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from fedcore.tasks.errors import EntrypointError, locate_error
+from fedcore.tasks.project import find_project
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,6 +53,7 @@ def load_entrypoint(entrypoint: str, search_dir: Path | None = None) -> Callable
         if sys.path[:1] != [folder]:
             sys.path.insert(0, folder)
             importlib.invalidate_caches()
+        _check_not_shadowed(module_name, Path(folder))
     target: object = _explain_errors(partial(importlib.import_module, module_name), module_name, searched)
     for name in attribute.split("."):
         target = _explain_errors(partial(_get_attribute, target, name, entrypoint), module_name, searched)
@@ -63,6 +65,16 @@ def load_entrypoint(entrypoint: str, search_dir: Path | None = None) -> Callable
             f'cannot use "{entrypoint}": it is of type {kind}, but must be a callable that takes a Context and returns a task'
         )
     return cast("Callable[[Context], Task]", target)
+
+
+def _check_not_shadowed(module_name: str, folder: Path) -> None:
+    """Raise `EntrypointError` if the folder has the module, but Python would use an installed one, which nobody has reviewed."""
+    path, top = folder.joinpath(*module_name.split(".")), module_name.partition(".")[0]
+    if top == "fedcore" or not (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()):
+        return
+    found = find_project(f"{top}:")
+    if found is not None and found.folder.resolve() != folder and (found.is_installed or top not in sys.modules):
+        raise EntrypointError(f'cannot import "{module_name}" from {folder}: an installed module is also named "{top}"; rename yours')
 
 
 def _explain_errors(step: Callable[[], object], module_name: str, searched: str) -> object:

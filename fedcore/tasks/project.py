@@ -13,11 +13,14 @@ import tomllib
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.project import is_code
 from fedcore.tasks.errors import EntrypointError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
 
 FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
 """Prefix of the entrypoints that run the Flower app in the job's folder."""
@@ -46,6 +49,18 @@ class Project(NamedTuple):
 def is_script(entrypoint: str) -> bool:
     """Return whether an entrypoint is the path of a script rather than ``module:attribute``."""
     return ":" not in entrypoint and entrypoint.endswith(".py")
+
+
+def has_entrypoint(files: Collection[str], entrypoint: str) -> bool:
+    """Return whether an entrypoint's code is among these relative paths. Modules of FedCore and of the standard library never are."""
+    module, colon, _ = entrypoint.partition(":")
+    if not colon:
+        return module.removeprefix("./") in files
+    if entrypoint.startswith(FLOWER_ENTRYPOINTS):
+        return "pyproject.toml" in files
+    path = module.replace(".", "/")
+    is_reserved = module.partition(".")[0] in {"fedcore", *sys.stdlib_module_names}
+    return not is_reserved and (f"{path}.py" in files or f"{path}/__init__.py" in files)
 
 
 def find_script(path: str, search_dir: Path | None) -> Path:

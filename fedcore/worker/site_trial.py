@@ -22,6 +22,7 @@ from fedcore.sites.policy import read_policy
 from fedcore.sites.records import Finding, TrialOutcome
 from fedcore.sites.trials import OFFER, OUTCOME, POLICY
 from fedcore.tables import read_table
+from fedcore.tables.statistics.description import explain_others
 from fedcore.tables.statistics.releases import ReleaseLog
 from fedcore.tables.statistics.summary import OTHERS
 from fedcore.tasks.errors import DeclinedError, TableError
@@ -131,6 +132,7 @@ class _SiteTrial:
         releases = ReleaseLog.of(self._rules).released()
         earlier = ReleaseLog(self._site_dir / "releases" / self._grant.name).released()
         self._outcome.releases = tuple(one.id for one in releases)
+        table = None
         for release in releases:
             for name, column in release.summary.columns.items() if release.summary is not None else ():
                 if column.absent:
@@ -140,9 +142,9 @@ class _SiteTrial:
                     self._warn(
                         f"This site will send no statistics of the column {name}: {why}.", "If that is a mistake, correct the export."
                     )
-                elif column.categories.get(OTHERS):
-                    problem = f"Some values of {name} will be counted as others: they are too rare, or the job does not list them."
-                    self._warn(problem, "Check that the export uses the agreed codes. Otherwise there is nothing to do.")
+                elif column.categories.get(OTHERS) and self._path is not None:
+                    table = read_table(self._path) if table is None else table
+                    self._warn(*explain_others(table, name, tuple(release.question[name]), self._rules.person, self._rules.min_count))
             if release.id in {one.id for one in earlier}:
                 continue
             if risks := release.risks(earlier):

@@ -9,6 +9,7 @@ from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_
 from fedcore.shipping.archive import pack_files
 from fedcore.sites.gate.audit import AUDIT, write_audit
 from fedcore.sites.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore.supervision.supervisor import Exited
 from support.console import fetch
 from tests.sites.conftest import HUB, SteppedSite
 
@@ -37,9 +38,9 @@ class ServedSite(SteppedSite):
     def decisions(self):
         return self.steward.decisions(self.job.id)
 
-    def ask(self, **changes):
+    def ask(self, others=("north", "south"), **changes):
         """Offer a regression with secure aggregation."""
-        keys = {"clinic": read_site_key(self.folder / "clinic.key"), "north": coordinator_key("n"), "south": coordinator_key("s")}
+        keys = {"clinic": read_site_key(self.folder / "clinic.key"), **{name: coordinator_key(name) for name in others}}
         partners = [Partner(name=name, indexes=[slot], public_key=public_text(key)) for slot, (name, key) in enumerate(keys.items())]
         terms = {
             "uid": "u1",
@@ -69,6 +70,12 @@ class ServedSite(SteppedSite):
         terms = {"entrypoint": "task:task", "parameters": {}, "methods": [], "settings": {"baselines": "true"}}
         terms |= {"metrics": ["accuracy"], "main_metric": "accuracy", "project": OfferedProject(sha256=hashlib.sha256(archive).hexdigest())}
         return self.ask(**terms | changes)
+
+    def finish(self, **changes):
+        """Let the worker exit, and the hub report the end of the job."""
+        self.ask(**{"phase": "Succeeded", "path": "/jobs/study", **changes})
+        self.end(Exited("worker-0", 0))
+        return self.offer(*self.offers)
 
     def get(self, path="", **headers):
         return fetch(self.url, path, **headers)

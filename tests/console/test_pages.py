@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from fedcore.console.request import JobRequest
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
@@ -18,7 +19,7 @@ from fedcore.tables.statistics.summary import summarize
 from fedcore.tasks.task import DatasetRules
 from support.console import approve
 from support.coordinator import until
-from tests.console.served import REQUEST, ROWS
+from tests.console.served import RECEIPT, REQUEST, ROWS
 
 
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
@@ -27,7 +28,7 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     for text in "Study office", "Find risk factors.", "Columns ill, age", "totals over your records", "trust the organizer", "north, south":
         assert text in plain
     assert job.offer.cohort.fingerprint in plain
-    assert not re.search("entrypoint|slot|epoch|worker|coordinator|SHA", plain)
+    assert not re.search("entrypoint|slot|epoch|worker|coordinator|SHA|round|release|Fewest", plain)
 
 
 @pytest.mark.parametrize(
@@ -38,6 +39,8 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
         ({"masked": False, "cohort": None, "evaluate_only": True}, "also in the results that every partner gets", "untrained model"),
         ({"disclosure": "detailed"}, "even to an honest organizer", "Your files stay here"),
         ({"privacy": PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)}, "epsilon, is 2", "have to trust"),
+        ({}, "but not what the total itself reveals", "Without masking"),
+        ({"masked": False, "cohort": None}, "easier to single out a person", "Masking hides"),
         ({"epochs": 10}, "hardly hides your part", "Random noise"),
     ],
 )
@@ -202,3 +205,56 @@ def test_a_dataset_shows_its_jobs_and_its_budget(site):
     assert f"{spent:.3g} spent, {8 - spent:.3g} left" in site.get("datasets").text
     (site.state_dir / "stays.ledger").write_text("damaged\n")
     assert "unknown how much is left" in site.get("datasets").text
+
+
+def test_an_approval_can_be_withdrawn_after_the_end(site):
+    site.ask()
+    site.approve()
+    assert site.finish().state == "ended"
+    form = re.search(r'href="([^"]*)">Withdraw your approval', site.get(RECEIPT).html)[1]
+    assert "does not recall or delete anything" in site.get(form).text
+    assert site.post(form).status == 303
+    assert re.search("Withdrawn by Data Steward.*will not take part", site.get(RECEIPT).text)
+    assert "withdrew its approval" in site.get("history").text
+    assert (site.ask(restarts=1, phase="Running").state, site.started) == ("declined", ["worker-0"])
+
+
+@pytest.mark.parametrize(
+    ("end", "tag", "said"),
+    [
+        ({}, "Completed", "was completed"),
+        ({"phase": "Failed"}, "Failed", "job failed"),
+        ({"phase": "Failed", "stopped": True}, "Stopped", "organizer stopped"),
+    ],
+)
+def test_the_history_says_how_a_job_ended(site, end, tag, said):
+    site.ask()
+    site.approve()
+    site.finish(**end)
+    assert site.get("history").text.endswith(tag)
+    assert said in site.get(RECEIPT).text
+
+
+def test_the_status_follows_the_job(site):
+    site.ask(phase="Queued")
+    assert site.get().text.endswith("Needs your decision")
+    site.read_request()
+    site.post(action="try")
+    assert site.get().text.endswith("Being checked")
+    site.look()
+    site.post(action="approve", compared="on")
+    assert JobRequest(site.job, site.decisions, site.decisions.approval.at).tag.text == "Decision recorded"
+    for phase, tag in ("Queued", "Approved"), ("Running", "Running"), ("Queued", "Waiting to continue"):
+        site.ask(phase=phase)
+        assert site.get().text.endswith(tag)
+        assert ("partners are ready" in site.get(REQUEST).text) == (tag == "Approved")
+    site.hub.answer = None, "connection refused"
+    assert "No connection" in site.read_request().text
+
+
+def test_a_review_does_not_cover_other_parameters(site):
+    site.ask_with_code()
+    site.post(action="review", by="Code Reviewer", reviewed="on")
+    assert JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy
+    site.ask_with_code(parameters={"rate": "2"})
+    assert not JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy

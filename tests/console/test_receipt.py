@@ -23,8 +23,8 @@ def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
     site.log("sent", id="another-job", round=4, bytes=100, report={})
     site.log("asked", kind="evaluate", round=3)
     site.log("summed", round=3, members=[0, 1, 2])
-    assert rows(site)["What left"].startswith("4 masked answers in 3 rounds, 400 B in all.")
-    assert rows(site)["In sums with"].startswith("north, south (2 rounds). north, the organizer (1 round). The partners varied.")
+    assert rows(site)["What left"].startswith("4 masked answers, 400 B in all.")
+    assert rows(site)["Combined with"].startswith("north, south (2 answers). north, the organizer (1 answer). The partners varied.")
 
 
 def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
@@ -33,9 +33,9 @@ def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
     site.log("answered", round=1, bytes=100, report={"metrics": {"accuracy": 1, "withheld": 1}})
     site.log("sent", round=1, bytes=100, report={"metrics": {"accuracy": 1}, "train_loss": 1})
     site.log("sent", version=1, report={"scores": [{"metrics": {"accuracy": 1}}]})
-    assert rows(site)["What left"].startswith("1 unmasked answer in 1 round")
-    assert "Quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
-    assert rows(site)["In sums with"].startswith("Nobody.")
+    assert rows(site)["What left"].startswith("1 unmasked answer, 100 B")
+    assert "1 set of quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
+    assert rows(site)["Combined with"].startswith("Nobody.")
 
 
 def test_a_later_offer_does_not_change_the_receipt(site):
@@ -74,3 +74,30 @@ def test_an_accepted_risk_is_a_decision_and_not_a_message_to_the_organizer(site)
     assert [site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})] == [400, 303]
     assert "Accepted the risk" in rows(site)["Decisions"]
     assert "message" not in rows(site)["What left"]
+
+
+def test_a_validation_site_counts_its_quality_measures(site):
+    site.ask_with_code(masked=False, cohort=None, evaluate_only=True)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    site.log("registered", eval_samples=60)
+    for version, report in enumerate([{"metrics": {"loss": 1}, "statistics": {"accuracy": ""}}] * 3 + [{}]):
+        site.log("sent", version=version, report=report)
+    assert "3 sets of quality measures, unmasked: accuracy, loss. The number of records or people (60 for" in rows(site)["What left"]
+
+
+def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
+    site.ask()
+    site.approve()
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=["age"])
+    site.log("asked", kind="train", round=1)
+    site.log("summed", round=1, members=[0, 1, 2])
+    site.finish()
+    before, later = rows(site), {"Outcome": "", "Decisions": ""}
+    site.ask(("x", "y"), title="Forged", purpose="Forged.", restarts=1, phase="Queued")
+    assert site.approve().state == "approved"
+    assert rows(site) | later | {"Reference": ""} == before | later | {"Reference": ""}
+    site.ask(("north", "west"), purpose="Plan beds.", restarts=1, phase="Running")
+    site.approve()
+    assert (rows(site)["Stated purpose"], rows(site)["Partners"]) == ("Find risk factors. Plan beds.", "north, south, west")
+    assert rows(site)["Combined with"].startswith("north, south or west (1 answer). The partners varied.")
+    assert not any("Forged" in site.get(page).text for page in ("history", "history/study", "datasets"))

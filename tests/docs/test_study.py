@@ -64,8 +64,8 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
                 receipt = study.open_receipt(site, kind)
                 assert "through https://localhost" in receipt
                 assert "Approved by Data Steward" in receipt
-                assert f"{rounds} masked answers in {rounds} rounds" in receipt
-                assert f"{', '.join(other for other in SITES if other != site)} ({rounds} rounds)" in receipt
+                assert f"{rounds} masked answers, " in receipt
+                assert f"{', '.join(other for other in SITES if other != site)} ({rounds} answers)" in receipt
                 assert ("Quality measures, masked: accuracy, loss." in receipt) == ("pay off?" in receipt) == (kind == "network")
                 assert study.tab.printed_pages() == 1
             assert study.tab.problems() == []

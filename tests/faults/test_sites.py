@@ -296,7 +296,7 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(stu
         study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
     assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
     assert (tmp_path / "run/versions/000003.safetensors").read_bytes() == third_model
-    (earlier,), (final,) = tmp_path.glob("bank/*/earlier-model.safetensors"), tmp_path.glob("bank/*/model.safetensors")
+    (earlier,), (final,) = tmp_path.glob("bank/*/earlier/1/model.safetensors"), tmp_path.glob("bank/*/model.safetensors")
     assert (earlier.read_bytes(), final.read_bytes()) == (third_model, (tmp_path / "run/model.safetensors").read_bytes())
 
 

@@ -160,6 +160,7 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
     (tmp_path / "hold").unlink()
     for site in "abc":
         delivered(federation, site, job)
+        assert federation.steward(site).job("again").why == "the job has ended: Interrupted"
     federation.steward("a").tell("again", STEWARD, "Our disk was full.")
     until(lambda: "a says: Our disk was full." in fedcore("why", "again"))
     assert "4 rounds" in fedcore("hub", "resume", "again")

@@ -51,6 +51,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ({"suspend": True}, {}, [], "only to a cluster"),
         ({}, {}, ["--set", "spec.task.initialWeights=none.safetensors"], "No such file"),
         ({}, {}, ["--set", "spec.task.entrypoint=task:tusk"], "task.py has no tusk"),
+        ({}, {"statistics.py": "task = 1"}, ["--set", "spec.task.entrypoint=statistics:task"], "standard library; rename yours"),
         ({}, {"task.py": "def task(:"}, [], "task.py:1:"),
         ({}, {"old.pyc": ""}, [], "nobody can review"),
         ({}, {".fedcoreignore": "task.py"}, [], "the task needs task.py"),

@@ -2,14 +2,18 @@
 
 import json
 import random
+from types import SimpleNamespace
 
 import pytest
 
+from fedcore.engine.evaluation import summarize_evaluation
+from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.run_files import EVENTS, JOB, REPORT, RESULTS, SUMMARY
 from fedcore.reporting.site_results import pack_results
 from fedcore.reporting.write_report import rebuild, write_report
 from fedcore.shipping.archive import read_archive
 from fedcore.sites.offers import MAX_RESULTS_BYTES
+from fedcore.spec import Spec
 from support.events import make_event
 
 PRIVATE = ("0.432", "0.123", "for the organizer", "out of memory", "secret-parameter", "last words")
@@ -68,3 +72,47 @@ def test_files_that_do_not_fit_are_named(tmp_path, two_rounds, monkeypatch):
     for name in ("a.png", "b.png", "c.png", "Summary.json"):
         (tmp_path / RESULTS / name).write_bytes(random.Random(name).randbytes(1_900_000))
     assert json.loads(packed(tmp_path)[SUMMARY])["files_omitted"] == ["Summary.json", "c.png"]
+
+
+def evaluate(slots, own, tests=None):
+    """Return the engine's event for the metrics of each worker, given the slots of each site."""
+    sites = [{"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(slots)]
+    workers = {"replicas": len(own) + len(tests or ()), "evaluators": len(tests or ()), "sites": sites}
+    fields = {"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": workers, "security": {"secureAggregation": {"mode": "off"}}}
+    state = SimpleNamespace(spec=Spec.model_validate_json(json.dumps(fields)), server_metrics={}, stage=None, has_noisy_metrics=False)
+    given = [
+        {index: ClientMetrics(50, one) for index, one in enumerate(some or (), first)} for some, first in ((own, 0), (tests, len(own)))
+    ]
+    return summarize_evaluation(state, [], 2, *given)
+
+
+@pytest.mark.parametrize(
+    ("slots", "own", "tests"),
+    [
+        (["0", "1"], [{"accuracy": 0.7531, "f1": 0.25}, {"f1": 0.25}], None),
+        (["0-1", "2"], [{"accuracy": 0.7531, "f1": 0.25}] * 2 + [{"f1": 0.25}], None),
+        (["0", "1", "2"], [{"f1": 0.25}] * 2, [{"accuracy": 0.7531}]),
+    ],
+    ids=["the other withholds it", "two workers of one site", "a validation site"],
+)
+def test_a_metric_of_one_site_does_not_reach_the_others(tmp_path, two_rounds, monkeypatch, slots, own, tests):
+    monkeypatch.setattr("fedcore.reporting.site_results.find_spec", lambda _: False)
+    *events, last, end = two_rounds
+    name = "test_accuracy" if tests else "accuracy"
+    selection = {"time": last.time, "main_metric": name, "mode": "max", "best_version": 2}
+    write_run(tmp_path, [*events, evaluate(slots, own, tests).model_copy(update=selection), end])
+    files = packed(tmp_path)
+    assert "0.753" not in "".join(files.values())
+    assert json.loads(files[SUMMARY])["metrics"] == {"f1": 0.25}
+    assert f"Values of {name} that come from a single site" in files[REPORT]
+    assert "no best model" not in files[REPORT]
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, two_rounds, shared):
+    def report(event):
+        has_it = event.event == "round_closed" or (event.event == "update" and (shared or event.worker == "worker-0"))
+        return event.model_copy(update={"train_loss": 0.5 if has_it else None}) if hasattr(event, "train_loss") else event
+
+    write_run(tmp_path, list(map(report, two_rounds)))
+    assert ("during training" in packed(tmp_path)[REPORT]) == shared

@@ -2,6 +2,8 @@
 
 import hashlib
 import io
+import itertools
+import json
 import random
 import shutil
 import subprocess
@@ -11,9 +13,10 @@ import pytest
 
 from fedcore.models.regression import task as regression_task
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
+from fedcore.sites.decision import describe_withheld
 from fedcore.sites.gate.audit import read_audit
-from fedcore.sites.offers import Offer, OfferedProject
-from fedcore.sites.policy import read_policy
+from fedcore.sites.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore.sites.policy import Reveal, read_policy
 from fedcore.supervision.supervisor import Exited
 from fedcore.tables.statistics.releases import ReleaseLog
 from fedcore.tasks.task import Context, DatasetRules
@@ -140,6 +143,7 @@ def test_one_approval_covers_the_release_but_its_risk_needs_an_explicit_yes(site
     assert (site.approve(force=True).state, len(log.released())) == ("approved", 1)
     regression_task(context)
     assert [one.people for one in log.released()] == [120, 121]
+    assert any(line["event"] == "approved" and line.get("risks") for line in read_audit(site.state_dir / "audit.jsonl"))
 
 
 @pytest.mark.slow
@@ -289,6 +293,24 @@ def test_the_steward_chooses_what_the_policy_leaves_open_and_the_hub_is_told(sit
     assert next(report for report in site.reports if report["states"] == {"u": "ready"})["notes"].get("u") == note
 
 
+@pytest.mark.parametrize(("sites", "effect"), [("abc", "for all sites."), ("abcd", "for all sites, unless")])
+def test_the_organizer_is_told_that_a_withheld_metric_is_lost_for_all_sites(sites, effect):
+    partners = tuple(Partner(name=name, indexes=(index,), public_key=name) for index, name in enumerate(sites))
+    cohort = CohortTerms(workers=len(sites), sites=partners, smallest=3, min_epochs=1)
+    offer = BASE.model_copy(update={"metrics": ("loss",), "cohort": cohort, "settings": {"baselines": "true"}})
+    assert effect in describe_withheld(offer, Reveal(metrics=()))
+    assert "all sites" not in describe_withheld(offer, Reveal(metrics=("loss",)))
+
+
+def test_the_trial_says_that_a_missing_value_hides_a_category(site, tmp_path):
+    (path := tmp_path / "pain.csv").write_text("age,pain\n" + "50,0\n" * 40 + "60,1\n" * 20 + "70,\n")
+    site.set_policy(datasets={"stays": {"path": str(path)}})
+    terms = {"entrypoint": "fedcore.tasks.statistics:task", "parameters": {"columns": "pain: [0, 1]"}}
+    site.offer(BASE.model_copy(update=terms | {"settings": {"methods": '["sums"]'}}))
+    (warning,) = site.approve().trial.warnings
+    assert "lack a value. They include all records of the category 1" in warning.problem
+
+
 def test_withdrawing_stops_the_workers_and_outlasts_a_restart_and_a_new_offer(site):
     site.offer(regression())
     job = site.approve()
@@ -322,8 +344,7 @@ def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
 @pytest.mark.parametrize("has_ended", [True, False])
 def test_a_repetition_with_other_partners_warns_and_needs_a_person(site, formula, changes, warning, has_ended):
     first = regression(sites=("clinic", "b", "c", "d"))
-    rule = {"name": "*", "approval": "none", "entrypoint": first.entrypoint, "parameters": dict.fromkeys(first.parameters, "any")}
-    site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}}])
+    approve_automatically(site, "*")
     site.offer(first)
     if has_ended:
         site.end(ENDED)
@@ -387,3 +408,97 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
     site.steward.decline("study", "Data Steward")
     job = site.offer(regression(sites=("clinic", "b"), restarts=1))
     assert (job.state, "without c" in job.warnings[0].problem, site.started) == ("declined", True, ["worker-0"])
+
+
+# -- a dishonest hub ----------------------------------------------------------------------------------------------------------------------
+
+
+def approve_automatically(site, name):
+    rule = {"name": name, "approval": "none", "entrypoint": regression().entrypoint, "parameters": {"model": "any", "formula": "any"}}
+    site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}}])
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(site, seed):
+    """The reference is the last formula that the steward has approved, and the list of results that the site has ever had."""
+    draw, approved, restarts, ran, kept = random.Random(seed), None, 0, [], set()
+    offer = regression()
+    folder = site.state_dir / site.offer(offer).id
+    for step in range(60):
+        starts, job = len(site.started), site.runner._jobs[folder.name]
+        site.files["results"] = pack_files({"result": str(step).encode()})
+        match draw.choice(["offer"] * 4 + ["approve"] * 3 + ["end"] * 2 + ["decline", "restart"]):
+            case "offer":
+                restarts += draw.random() < 0.7
+                formula, phase = draw.choice(["ill ~ age", "ill ~ Weight"]), draw.choice(["Queued", "Running", "Running", "Failed"])
+                site.offer(offer := regression(formula, phase=phase, restarts=restarts))
+            case "approve" if job.record.state in {"waiting", "declined"}:
+                approved = site.approve().offer.parameters
+            case "decline":
+                approved = None
+                site.steward.decline("study", "Data Steward")
+            case "end" if job.running:
+                site.end(ENDED)
+            case "restart":
+                site.restart()
+        site.look()
+        if (job := site.runner._jobs[folder.name]).running and job.supervisor.interrupted:
+            site.end(Exited("worker-0", 0, "left"))
+            site.look()
+        ran += [offer.parameters] * (len(site.started) - starts)
+        assert offer.parameters == approved or not (job.running or len(site.started) > starts)
+        assert [one.parameters for one in job.record.runs] == [parameters for parameters, _ in itertools.groupby(ran)]
+        assert kept <= (kept := {file.read_text() for file in folder.rglob("result")})
+        assert len(kept) <= len(ran)
+        assert not (folder / "report.json").exists() or json.loads((folder / "report.json").read_text())["parameters"] == ran[-1]
+    assert ran
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warning"),
+    [
+        ({"suspended": ("d",)}, {"sites": ("clinic", "b", "c")}, "without d"),
+        ({}, {"sites": ("b", "c", "d"), "validation_sites": ("clinic",), "evaluate_only": True}, "without clinic"),
+    ],
+)
+def test_neither_a_suspension_nor_a_new_role_hides_a_missing_partner(site, first, second, warning):
+    offers = [regression(f"ill ~ {x}", uid=x.lower(), name=x.lower(), sites=("clinic", *"bcd"), **first) for x in ("Weight", "age")]
+    approve_automatically(site, "*")
+    site.offer(*offers)
+    (found,) = site.offer(*offers, regression(**second)).warnings
+    assert f"earlier job age, but {warning}." in found.problem
+
+
+def test_another_job_does_not_reveal_that_a_trial_has_failed(site):
+    approve_automatically(site, "other")
+    site.offer(failing := regression("ill ~ ward", sites=("clinic", "b")))
+    assert site.approve().trial.state == "failed"
+    assert site.offer(failing, regression(uid="v", name="other", sites=("clinic", "c"))).state == "approved"
+
+
+def test_other_offers_neither_delay_a_withdrawal_nor_stop_the_site(site, monkeypatch):
+    others = [regression(uid=name, name=name) for name in ("a", "b")]
+    site.offer(*others, regression())
+    running, signals = site.approve().id, []
+
+    def admit(_policy, _job):
+        signals.append(list(site.signals))
+        site.steward.decline("study", "Data Steward")
+        raise RecursionError
+
+    monkeypatch.setattr("fedcore.sites.runner.admit", admit)
+    site.look()
+    assert (signals[:2], site.hub.report.states) == ([[], [running]], {"a": "refused", "b": "refused", "u": "declined"})
+
+
+def test_a_parameter_that_no_job_can_have_is_not_parsed(site):
+    assert site.offer(regression("ill ~ age".ljust(4097))).why == "one of its parameters has more than 4096 characters"
+
+
+def test_the_first_report_after_a_restart_says_that_the_results_are_missing(site):
+    site.offer(regression())
+    site.approve()
+    site.close()
+    site._open()
+    site.look()
+    assert site.hub.report.states == {"u": "ready"}

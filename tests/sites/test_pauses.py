@@ -64,7 +64,7 @@ def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_
     site.look()
     site.end(Exited("worker-0", 2, "invalid", "start this worker with --approve-failures 3", cause="FAILURES"))
     state, why, _ = site.look()
-    assert (state, why[:26], site.started) == ("waiting", "three requests have failed", ["worker-0"])
+    assert (state, why[:39], site.started) == ("waiting", "three times, this site could not answer", ["worker-0"])
     approve(job="study", state_dir=tmp_path / "state", yes=True)
     assert (site.look()[0], site.commands[-1][-2:]) == ("approved", ["--approve-failures", "3"])
 

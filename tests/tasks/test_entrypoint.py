@@ -147,3 +147,12 @@ def test_check_entrypoint_with_a_context_makes_the_tasks_own_check(folder):
     assert check_entrypoint("good_task:task", folder, context=context) is None
     wrong = check_entrypoint("checked_task:task", folder, context=replace(context, data_dir=Path("/data")))
     assert wrong == "spec.task.parameters.size: too big for /data; allowed: small"
+
+
+@pytest.mark.parametrize("module", ["pytest", "numpy.linalg"])
+def test_an_installed_module_is_not_used_in_place_of_the_projects(tmp_path, monkeypatch, module):
+    monkeypatch.syspath_prepend(tmp_path)
+    (file := tmp_path / f"{module.replace('.', '/')}.py").parent.mkdir(exist_ok=True)
+    file.write_text("def task(context): ...")
+    with pytest.raises(EntrypointError, match="an installed module is also named"):
+        load_entrypoint(f"{module}:task", tmp_path)

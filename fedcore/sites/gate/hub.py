@@ -55,7 +55,7 @@ class HubWatcher(threading.Thread):
         """Archives that nobody has checked yet. None stands for one that the server refuses to give."""
         self._refusals: Counter[tuple[str, str]] = Counter()
         self._reached: set[str] = set()
-        self._news = threading.Event()
+        self._news, self._has_report = threading.Event(), threading.Event()
         self._key, self._ca_file = key, ca_file or hub.ca_file
         self._client = HttpClient(hub.url + HUB_PATH, self._ca_file)
 
@@ -63,6 +63,7 @@ class HubWatcher(threading.Thread):
         """Set what to report and to download, and poll at once if there is anything new."""
         is_new = report != self.report or {one[:2] for one in wanted} - {one[:2] for one in self.wanted}
         self.report, self.wanted = report, wanted
+        self._has_report.set()
         if is_new:
             self._news.set()
 
@@ -71,7 +72,8 @@ class HubWatcher(threading.Thread):
         return not offer.path or offer.uid in self._reached
 
     def run(self) -> None:
-        """Poll until the process ends."""
+        """Poll until the process ends, starting with the first `update`."""
+        self._has_report.wait()
         while True:
             self.poll()
             self._news.wait(_URGENT_SECONDS if any(one.urgent for one in self.wanted) else POLL_SECONDS)

@@ -8,10 +8,15 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count, printable
+from fedcore.tables import as_categories, stored_name
 from fedcore.tables.schema import Schema
+from fedcore.tables.statistics.bounds import SMALL_SITES, percentages, span
+from fedcore.tables.statistics.summary import OTHERS, count_holders, has_value, identify_people, summarize
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    import polars as pl
 
     from fedcore.tables.schema import Column
     from fedcore.tables.statistics.summary import Summary
@@ -35,11 +40,11 @@ def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
     title += f" of {schema.people} people" if schema.people != records else ""
     title += f" at {count(schema.sites, 'site')}"
     title += f" ({', '.join(str(number or 'too few') for number in schema.rows)})" if several else ""
-    notes = [
-        f"{name}: " + ", ".join(f"{category or 'others'} {number}" for category, number in column.categories.items())
-        for name, column in schema.columns.items()
-        if column.categories
-    ]
+    notes = [f"{name}: {_list_categories(column, records)}" for name, column in schema.columns.items() if column.categories]
+    notes += [f"{name}: {column.caveat}" for name, column in schema.columns.items() if column.caveat and column.count]
+    if any(column.bounds and column.count for column in schema.columns.values()):
+        small = f", which {SMALL_SITES}" if any(map(_may_omit_sites, summaries)) else ""
+        notes.append(f"sites have left out or merged records; ranges contain the true value for the total of {records} records{small}")
     for name, column in schema.columns.items():
         if column.kind == "mixed":
             notes.append(f"{name} differs between sites: " + ", ".join(kind or "no such column" for kind in column.sites))
@@ -53,6 +58,18 @@ def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
     partial = [f"{name} (at {schema.sites - column.absent})" for name, column in schema.columns.items() if column.absent]
     notes += ["not at all sites: " + ", ".join(partial)] if partial else []
     return StatisticsTable(title, [row if several else row[:-1] for row in rows], list(map(printable, notes)))
+
+
+def _may_omit_sites(summary: Summary) -> bool:
+    """Return whether a site may have hidden its number of records. Such a site describes no column."""
+    return all(column.suppressed or column.absent for column in summary.columns.values())
+
+
+def _list_categories(column: Column, records: int) -> str:
+    if column.bounds is None:
+        return ", ".join(f"{name} {number}" for name, number in column.categories.items())
+    ranges = column.bounds.categories.items()
+    return ", ".join(f"{name or 'others'} {span(bounds)} ({span(percentages(bounds, records))} %)" for name, bounds in ranges)
 
 
 def _row(name: str, column: Column) -> list[str]:
@@ -71,18 +88,46 @@ def _row(name: str, column: Column) -> list[str]:
 def result_files(summary: Summary) -> dict[str, str]:
     """Return a job's totals as CSV files with all digits, by their names. The deviation of dates is in days."""
     schema = Schema.combine([summary])
-    columns: list[Sequence[object]] = [("column", "kind", "sites", "values", "missing", "mean", "deviation", "5 %", "median", "95 %")]
-    categories: list[Sequence[object]] = [("column", "category", "records")]
+    head = ("column", "kind", "sites", "values", "missing", "mean", "deviation", "5 %", "median", "95 %", "caveat")
+    columns: list[Sequence[object]] = [head]
+    categories: list[Sequence[object]] = [("column", "category", "at least", "at most", "of records", "% at least", "% at most", "caveat")]
+    small = SMALL_SITES if _may_omit_sites(summary) else ""
     for name, column in schema.columns.items():
         sites = schema.sites - column.absent - column.suppressed - column.mismatched
         numbers = [column.count, column.missing, column.mean, column.std, *map(column.quantiles.get, (0.05, 0.5, 0.95))]
         shown = _row(name, column)[2:-1] if column.kind == "date" or not column.count else numbers
-        columns.append((name, column.kind, sites, *shown))
-        categories += [(name, category or "others", records) for category, records in column.categories.items()]
+        columns.append((name, column.kind, sites, *shown, column.caveat))
+        ranges = column.bounds.categories if column.bounds else {one: (number, number) for one, number in column.categories.items()}
+        for category, bounds in ranges.items():
+            categories.append((name, category or "others", *bounds, summary.rows, *percentages(bounds, summary.rows), small))
     return {name: _csv(rows) for name, rows in {"statistics.csv": columns, "categories.csv": categories}.items() if len(rows) > 1}
 
 
 def _csv(rows: Sequence[Sequence[object]]) -> str:
+    """Return the rows as CSV, without the last column, that of the caveats, if it is empty."""
+    if not any(row[-1] for row in rows[1:]):
+        rows = [row[:-1] for row in rows]
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows(rows)
     return text.getvalue()
+
+
+def explain_others(table: pl.DataFrame, name: str, asked: tuple[str, ...], person: str | None, min_count: int) -> tuple[str, str]:
+    """Return why a site counts records of a column as others, and the remedy. Both are for its steward, and must not leave the site."""
+    summary = summarize(table, person, min_count, {name: asked}).columns[name]
+    is_present = has_value(table[name])
+    texts, people = as_categories(table[name].filter(is_present)), identify_people(table, person)[is_present]
+    holders = count_holders(texts.rank("dense").cast(int).to_numpy() - 1, people)
+    common = {text for text, number in zip(texts.unique().sort(), holders, strict=True) if number >= min_count}
+    declared = {stored_name(category, table[name].dtype): category for category in asked}
+    remedies = {}
+    if summary.count > len(texts):
+        remedies[f"fewer than {min_count} people lack a value"] = "Fill in the missing values in the export, if they are known."
+    if len(common) < len(holders):
+        remedies[f"some values are rare (fewer than {min_count} people)"] = "Correct rare codes, or agree with the organizer to merge them."
+    if common - declared.keys():
+        remedies["the job does not list some values"] = "Use the agreed codes, or ask the organizer to list yours."
+    problem = f"{count(summary.categories[OTHERS], 'record')} will count as others in {name}, because {', and '.join(remedies)}."
+    for category in [declared[text] for text in common & declared.keys() if declared[text] not in summary.categories]:
+        problem += f" They include all records of the category {category}, or subtraction would reveal those few people."
+    return problem, f"{' '.join(remedies.values())} Otherwise, the results will have ranges instead of exact counts."
