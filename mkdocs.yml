@@ -39,6 +39,7 @@ nav:
   - Use:
       - Concepts: concepts.md
       - Evaluate a model: evaluation.md
+      - Validate a model elsewhere: validation.md
       - Combining options: compatibility.md
       - Glossary: glossary.md
       - Simulated clients: simulation.md
@@ -61,8 +62,10 @@ nav:
       - Federated statistics: statistics.md
       - Regression and survival: regression.md
       - Gradient-boosted trees: boosting.md
+      - Predict and export: prediction.md
       - The live page: live-page.md
       - Reports: reports.md
+      - The study report: study-report.md
       - The run directory: run-directory.md
       - Object storage: object-storage.md
       - Trackers: trackers.md

@@ -69,8 +69,12 @@ def train_pooled(table: Any, objective: str, trees: int, depth: int = DEPTH, **o
 
 def predict(model: Any, table: Any) -> Any:
     """Return the predictions of a booster, or of the content of a model.json."""
-    booster = xgboost.Booster(model_file=bytearray(model)) if isinstance(model, bytes) else model
-    return booster.predict(xgboost.DMatrix(table[FEATURES], enable_categorical=True))
+    if not isinstance(model, bytes):
+        return model.predict(xgboost.DMatrix(table[FEATURES], enable_categorical=True))
+    booster, rows = xgboost.Booster(model_file=bytearray(model)), table[FEATURES].copy()
+    for name, categories in json.loads(booster.attr("categories") or "").items():
+        rows[name] = rows[name].astype(str).map({category: code for code, category in enumerate(categories)})
+    return booster.inplace_predict(rows.to_numpy(np.float32))
 
 
 def score(model: Any, table: Any, objective: str) -> float:

@@ -63,7 +63,8 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
             tasks = []
             for index, table in enumerate(tables):
                 rules = DatasetRules(releases=Path(folder, "releases", str(index))) if has_policy else None
-                tasks.append(RegressionTask(table, Context(index, len(tables), 0, parameters, state_dir=Path(folder), dataset=rules)))
+                context = Context(index, len(tables), 0, parameters, state_dir=Path(folder), dataset=rules, log=lambda _line: None)
+                tasks.append(RegressionTask(table, context))
             weights = run_in_process(strategy, tasks, rounds=50, task_parameters=parameters).weights
         return np.append(weights["coefficients"], np.sqrt(np.diag(weights["covariance"])))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
-import os
 import shutil
 import subprocess
 import tempfile
@@ -13,8 +12,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from bench.conda import install_from_conda_forge
 from bench.ports import free_port
-from fedcore._util.files.lock import lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -27,22 +26,8 @@ _SERVICES = ("master", "volume", "filer", "s3")
 
 def find_seaweedfs() -> str | None:
     """Return the path of ``weed``, which micromamba installs into the user's cache the first time. None if there is neither."""
-    cache = Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute()
-    folder, micromamba = cache / f"seaweedfs-{_VERSION}", shutil.which("micromamba")
-    cache.mkdir(parents=True, exist_ok=True)
-    lock = lock_file(cache / "seaweedfs.lock", 600)
-    try:
-        if not (folder / "installed").exists():
-            if micromamba is None:
-                return shutil.which("weed")
-            shutil.rmtree(folder, ignore_errors=True)
-            options = ["--yes", "--quiet", "--prefix", str(folder), "--override-channels", "--channel", "conda-forge"]
-            subprocess.run([micromamba, "create", *options, f"seaweedfs={_VERSION}"], check=True, timeout=600)
-            (folder / "installed").touch()
-    finally:
-        if lock is not None:
-            os.close(lock)
-    return str(folder / "bin" / "weed")
+    folder = install_from_conda_forge(f"seaweedfs-{_VERSION}", [f"seaweedfs={_VERSION}"])
+    return str(folder / "bin" / "weed") if folder else shutil.which("weed")
 
 
 @contextlib.contextmanager

@@ -4,18 +4,14 @@ kind: FederatedJob
 metadata:
   name: statistics
 spec:
-  rounds: 2                           # the first gives counts and means, the second adds quantiles
   task:
-    entrypoint: fedcore.tasks.statistics:task
+    analysis: statistics
     parameters:
       columns: |                      # number, date, or a list of categories
         age: number
         temperature: number
         sex: [F, M, female, male]
         admitted: date
-  strategy:
-    entrypoint: fedcore.models.statistics:PooledStatistics
-    methods: [sums]
   security:
     secureAggregation: {mode: required}  # "off" if there are only two sites
   startupDeadlineSeconds: 0           # wait as long as the sites need to approve their releases

@@ -12,6 +12,8 @@ without notice.
 `fedcore.models.statistics` the strategy that pools the statistics of the sites' tables
 `fedcore.models.regression` regression and survival analysis from a formula
 `fedcore.models.boosting`   gradient-boosted trees
+`fedcore.models.network`    a neural network on tables
+`fedcore.prediction`        apply a finished model to a table
 =========================== ======================================================================
 
 ============= =========================================================================

@@ -1,4 +1,4 @@
-"""Write made-up tables for three hospitals, with the columns of the UCI heart disease data that the study uses."""
+"""Write made-up tables for four hospitals, with the columns of the UCI heart disease data that the study uses."""
 
 import argparse
 from pathlib import Path
@@ -10,7 +10,7 @@ parser.add_argument("folder", type=Path)
 folder = parser.parse_args().folder
 folder.mkdir(parents=True, exist_ok=True)
 
-for seed, (site, rows) in enumerate({"hospital-a": 300, "hospital-b": 260, "hospital-c": 140}.items()):
+for seed, (site, rows) in enumerate({"hospital-a": 300, "hospital-b": 260, "hospital-c": 140, "hospital-d": 120}.items()):
     random = np.random.default_rng(seed)
     ill = random.binomial(1, 0.4 + 0.1 * seed, rows)
     columns = {

@@ -75,7 +75,7 @@ def _announce(spec: Spec, archive: ProjectArchive | None) -> None:
     from fedcore.sites.offers import Offer
     from fedcore.tasks.disclosure import ANALYSES, job_disclosure
 
-    if job_disclosure(spec).has_metrics:
+    if spec.workers.evaluators or job_disclosure(spec).has_metrics:
         metrics = Offer.of(spec, None, uid="new", name="new", coordinator_key="").metrics
         _say(f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any others in spec.study.metrics")
     if archive is not None:

@@ -90,6 +90,8 @@ def _files(name: str, template: str) -> dict[str, str]:
         files["README.md"] = re.sub(r"^\| `task.py` .*", _TABLES_ROW, files["README.md"], flags=re.MULTILINE).replace(
             "`task.py`", "the task"
         )
+    elif "site-{index}.csv" in files["job.yaml"]:
+        files["Dockerfile"] += _COPY_TABLES
     return files
 
 

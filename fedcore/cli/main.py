@@ -44,6 +44,7 @@ class _FedcoreGroup(HintingGroup):
     sections: ClassVar = {
         "Train": ("init", "validate", "run", "sweep", "stop"),
         "Inspect": ("list", "watch", "why", "logs", "report", "compare"),
+        "Use a model": ("predict", "evaluate", "export"),
         "Several organizations": ("hub", "submit", "site", "stats", "privacy"),
         "Advanced": ("coordinator", "worker", "relay", "token", "crd"),
     }
@@ -237,6 +238,51 @@ def run(
 
 
 @_command(
+    epilog="Examples: [bold]fedcore evaluate latest --data new-patients.csv[/bold]  ·  "
+    "[bold]fedcore evaluate my-job --sites hospital-d[/bold]"
+)
+def evaluate(
+    context: typer.Context,
+    finished: Annotated[str, typer.Argument(metavar="RUN", help="Run directory, name of a hub's job, or latest.")],
+    *,
+    data: Annotated[Path | None, typer.Option(exists=True, help="Evaluate on this computer, on this table or folder.")] = None,
+    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Evaluate at these sites of your hub.")] = "",
+    best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
+    project: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code. Default: that of the run.")] = None,
+    assignments: Annotated[
+        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+    ] = None,
+    run_dir: Annotated[Path | None, typer.Option(help="With --data: output directory. Default: runs/<UTC>-<job>-validation.")] = None,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="With --sites: return instead of following the job.")] = False,
+) -> None:
+    """Evaluate a finished model on other data.
+
+    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined.
+
+    Exit codes: the same as for fedcore run.
+    """
+    if (data is None) != bool(sites.strip(", ")):
+        raise typer.BadParameter("choose one of them", param_hint="--data / --sites")
+    if run_dir if data is None else detach:
+        raise typer.BadParameter("--run-dir needs --data, and --detach needs --sites")
+    from fedcore._util.process.launcher import Launcher, limit_threads
+
+    limit_threads(os.environ)
+    from fedcore.cli.evaluation_project import evaluation_project
+    from fedcore.cli.run import RunOptions
+    from fedcore.cli.run import run as run_now
+    from fedcore.local.runs import find_hub
+
+    with reporting_errors(), evaluation_project(finished, project, best=best, ships=data is None) as made:
+        if data is None:
+            submit(made.file, sites=sites, assignments=assignments, detach=detach, hub_dir=find_hub())
+            return
+        os.environ["FEDCORE_DATA"] = str(data.absolute())
+        options = RunOptions(context.meta[ARGUMENTS], "evaluate", made.file, made.code, parse_assignments(assignments), run_dir)
+        raise typer.Exit(run_now(options, Launcher(_PRELOAD)))
+
+
+@_command(
     epilog="Example: [bold]fedcore sweep job.yaml --grid spec.workload.epochs=1,5 --grid spec.task.parameters.learningRate=0.01,0.1[/bold]"
 )
 def sweep(
@@ -367,17 +413,75 @@ def stop(run: _Latest = "latest") -> None:
         raise typer.Exit(stop_now(run))
 
 
-@_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/20261124-091103-mnist[/bold]")
-def report(run: _Stored = "latest") -> None:
-    """Write a run's HTML report, plots, tables and summary.
+@_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation --study study.html[/bold]")
+def report(
+    runs: Annotated[
+        list[str] | None, typer.Argument(metavar="RUN", help="Run directories, s3:// locations, or jobs of your hub. Default: the newest.")
+    ] = None,
+    study: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a study report. Default for several runs: study.html.")] = None,
+    title: Annotated[str | None, typer.Option(metavar="TEXT", help="Title of the study report.")] = None,
+) -> None:
+    """Write the report of a run, or of a whole study.
 
-    For a run in progress, only report.html and the plots are written.
+    For one run, it writes report.html and the plots, and once the run has ended, also its tables and summary. For several, it writes one
+    document with their methods, results and protections.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no run found.
     """
     from fedcore.cli.report import report as report_now
+    from fedcore.cli.report import report_study
 
-    raise typer.Exit(report_now(run))
+    runs = runs or ["latest"]
+    if len(runs) > 1 or study or title:
+        raise typer.Exit(report_study(runs, study or Path("study.html"), title or "Study report"))
+    raise typer.Exit(report_now(runs[0]))
+
+
+_Model = Annotated[
+    str, typer.Argument(metavar="RUN", help="Run directory, job of your hub, a site's job folder, model.safetensors, or latest.")
+]
+_Best = Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")]
+_Treatment = Annotated[str, typer.Option(metavar="error|missing", help="Refuse them, or treat them as missing values.")]
+
+
+@_command(epilog="Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o risks.csv[/bold]")
+def predict(
+    run: _Model,
+    table: Annotated[Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")],
+    *,
+    output: Annotated[Path | None, typer.Option("--output", "-o", help="CSV or Parquet file. Default: standard output.")] = None,
+    keep: Annotated[list[str] | None, typer.Option(metavar="COLUMN", help="Copy a column, such as an identifier. Repeatable.")] = None,
+    best: _Best = False,
+    unknown_categories: _Treatment = "error",
+    absent_columns: _Treatment = "error",
+) -> None:
+    """Apply a finished model to a table.
+
+    Works for regressions, boosting and table networks, with the preprocessing of their training.
+
+    Exit codes: 0 written, 2 there is no such model, or the table does not fit it.
+    """
+    from fedcore.cli.predict import predict as predict_now
+
+    raise typer.Exit(predict_now(run, table, output, best=best, keep=keep or (), unknown=unknown_categories, absent=absent_columns))
+
+
+@_command(epilog="Example: [bold]fedcore export latest -o risk-model[/bold]")
+def export(
+    run: _Model,
+    *,
+    output: Annotated[Path, typer.Option("--output", "-o", metavar="FOLDER", help="A new folder.")] = Path("exported-model"),
+    best: _Best = False,
+) -> None:
+    """Write a folder that predicts without FedCore.
+
+    It has a regression, boosting model or table network in a standard format, its preprocessing, predict.py and a model card.
+
+    Exit codes: 0 written, 2 there is no such model, or the folder cannot be written.
+    """
+    from fedcore.cli.predict import export as export_now
+
+    raise typer.Exit(export_now(run, output, best=best))
 
 
 @_command(

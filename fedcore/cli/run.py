@@ -48,7 +48,10 @@ class RunOptions:
 
     arguments: Sequence[str] = ()
     """The command line after ``fedcore run``, for the command that resumes the run."""
+    command: str = "run"
     job: Path | None = None
+    job_dir: Path | None = None
+    """Folder of the task's code, if it is not that of the job file."""
     overrides: Sequence[tuple[str, str]] = ()
     run_dir: Path | None = None
     port: int | None = None
@@ -122,7 +125,7 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
             )
             print(f"No job file given. Running the example: handwritten digits with {kind}.", file=sys.stderr)
     path = find_job_file(path)
-    job_dir = None if shipped else path.resolve().parent
+    job_dir = None if shipped else options.job_dir or path.resolve().parent
     if job_dir is not None:
         launcher.keep_visible(job_dir)
     try:
@@ -149,7 +152,7 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
     except (PortInUseError, RunDirectoryError) as error:
         raise _NotStartedError(f"error: {error}; nothing was started") from None
     stack.callback(directory.close)
-    save_command(directory.path, options.arguments)
+    save_command(directory.path, options.arguments, job_dir, options.command)
     return Plan(
         job,
         job_dir,

@@ -22,7 +22,7 @@ from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
 from fedcore.reporting.run_directory import find_process, read_events
-from fedcore.reporting.summary import describe_caveats
+from fedcore.reporting.summary import describe_caveats, describe_progress
 from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.reporting.views.final_message import closing, describe_best, describe_metrics, explain_end, short
 from fedcore.reporting.views.live_state import LiveState
@@ -53,7 +53,7 @@ def list_runs(folder: Path | None) -> int:
         summary = read_summary(run)
         state = "Running" if find_process(run) is not None else summary["phase"]
         metric = describe_metrics(summary["metrics"] or {}, summary.get("main_metric"), 1)
-        rounds = f"{summary['rounds_completed']}/{summary['rounds_target'] or '?'}"
+        rounds = "-" if summary["rounds_target"] == 0 else f"{summary['rounds_completed']}/{summary['rounds_target'] or '?'}"
         rows.append((short(run), state, rounds, "".join(metric), describe_best(summary), span(summary["duration_s"])))
     if len(rows) == 1:
         print(f"no runs in {short(folder)}/; `fedcore run` starts one", file=sys.stderr)
@@ -88,7 +88,7 @@ def why(run: str) -> int:
     running = find_process(run_dir) is not None and (overview is None or overview.status.phase == "Running")
     queued = overview is not None and not overview.status.has_ended and not running
     summary, now = read_summary(run_dir), datetime.now(UTC)
-    done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
+    done = describe_progress(summary)
     text = Sentences()
     if running:
         text.add(f"{name} is running, and has completed {done}")
@@ -116,7 +116,7 @@ def _why_in_bucket(url: str) -> int:
     with TemporaryDirectory() as name:
         written_at = download(url, Path(name), models=False).written_at or datetime.now(UTC)
         summary, text = read_summary(Path(name)), Sentences()
-        done = f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
+        done = describe_progress(summary)
         if summary["phase"] == Phase.INTERRUPTED:
             ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
             text.add(f"{url} has completed {done}, and has not ended")

@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
+from textwrap import fill
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
@@ -558,7 +559,7 @@ def report(state_dir: _StateDir = _STATE) -> None:
             raise ValueError(f"{state_dir} has no comparison; it is written at the end of a job with evaluation.baselines")
         for path in paths:
             comparison, page = SiteComparison.model_validate_json(path.read_bytes()), path.with_suffix(".html")
-            tables = [align([table.head, *table.rows]) for table in comparison.tables()]
+            tables = [f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}" for table in comparison.tables()]
             print(
                 f"{comparison.site} after {comparison.rounds} rounds ({page if page.exists() else path})",
                 *comparison.notes,

@@ -111,10 +111,10 @@ def check_draft_and_entrypoint(
         spec = spec.model_copy(update={"task": spec.task.model_copy(update={"initial_weights": str(file)})})
         job = job.model_copy(update={"spec": spec})
     context = Context(0, spec.clients, spec.seed, spec.task.parameters, data_dir)
-    if spec.task.entrypoint is None:
+    if spec.task.script is not None:
         problems += _script_problems(draft, spec.task.worker_entrypoint, search_dir)
     else:
-        problems += _task_problems(draft, spec.task.entrypoint, search_dir, context, launcher)
+        problems += _task_problems(draft, spec.task.worker_entrypoint, search_dir, context, launcher)
     if spec.strategy is not None and not problems:
         from fedcore.strategy.check import check_strategy  # most jobs do not need it
 

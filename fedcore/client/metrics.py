@@ -4,27 +4,51 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore.metrics.bootstrap import keep_evaluation
+from fedcore.metrics.kinds import KINDS
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.tasks.task import Evaluated, Trained
+    from fedcore.tasks.task import Context, Evaluated, Trained
 
 _MAX_NAME_CHARS = 64
 
 
-def read_evaluation(evaluated: Evaluated) -> ClientMetrics:
+def has_one_row_per_person(context: Context) -> bool:
+    """Return False if the dataset has a ``person`` column, unless its table shows that nobody has several rows."""
+    if context.dataset is None or context.dataset.person is None:
+        return True
+    try:
+        from fedcore.tables.reading import read_table, site_table  # they need polars
+        from fedcore.tables.statistics.summary import identify_people
+
+        people = identify_people(read_table(site_table(context)), context.dataset.person).tolist()
+        return len(set(people)) == len(people)
+    except Exception:  # noqa: BLE001 - the task may read its data in a way that we cannot, which must not end the job
+        log_event("no_intervals", why="the dataset has a person column, but cannot be read as a table")
+        return False
+
+
+def read_evaluation(evaluated: Evaluated, client: int = 0, *, independent: bool = True) -> ClientMetrics:
     """Convert the result of a task's ``evaluate``.
 
     A statistic is kept even if this site has too little data to compute its value, because it still contributes to the pooled value.
+    It is marked as dependent if the samples are, or if it counts several observations per sample, such as pixels.
     """
     given = getattr(evaluated, "statistics", {})
     statistics = {str(name): statistic for name, statistic in given.items() if _is_name(str(name)) and statistic.is_valid}
+    most = evaluated.samples if independent and getattr(evaluated, "independent", True) else 0
+    for name, one in statistics.items():
+        if (count := KINDS[one.kind].observations) and count(one.entries, one.classes) > most:
+            statistics[name] = replace(one, dependent=True)
+    keep_evaluation(client, statistics)
     others = _read_values(
         int(evaluated.samples), {name: one for name, one in {**evaluated.metrics, **given}.items() if str(name) not in statistics}
     )

@@ -17,7 +17,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
-from fedcore.client.metrics import read_evaluation, read_training
+from fedcore.client.metrics import has_one_row_per_person, read_evaluation, read_training
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
@@ -132,6 +132,7 @@ class TaskRunner:
             kinds -= set() if hasattr(self._task, "initial_weights") else {TaskKind.INIT}
         if eval_samples > 0 and hasattr(self._task, self._EVALUATE):
             kinds.add(TaskKind.EVALUATE)
+        self._index, self._independent = welcome.index, TaskKind.EVALUATE in kinds and has_one_row_per_person(context)
         self.wants_accepted = getattr(self._task, "accepted", None) is not None
         # The task learns whether its last update was aggregated only from a later order, so make sure that there is one.
         needs_order = welcome.baselines or (self.wants_accepted and TaskKind.EVALUATE not in kinds)
@@ -278,7 +279,8 @@ class TaskRunner:
 
     def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
-            return read_evaluation(self._task.evaluate(weights))  # type: ignore[attr-defined]  # ordered only from tasks that have it
+            evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
+            return read_evaluation(evaluated, self._index, independent=self._independent)
 
     def _seeded(self, *call: object, inputs: Sequence[object]) -> AbstractContextManager[None]:
         return seeded(*call, *self._seeds, secret=self._secret, inputs=[*inputs, self.state])

@@ -13,6 +13,7 @@ from fedcore.protocol.run_files import MODEL, RESULTS, STATE
 from fedcore.reporting.results import parse_table
 from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 from fedcore.simulation.baselines.site_report import COMPARISON, SiteComparison
+from fedcore.sites.job_folder import VALIDATION
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -59,6 +60,9 @@ def read_below(root: Path, *names: str, max_bytes: int = MAX_UNPACKED_BYTES) -> 
 def read_results(state_dir: Path, job_id: str) -> JobResults:
     """Return the results that have arrived. Whatever cannot be read is left out."""
     results = JobResults(_list_files(state_dir, job_id, RESULTS))
+    with suppress(OSError):
+        if table := parse_table(Path("result_on_your_records"), read_below(state_dir, job_id, VALIDATION, max_bytes=_MAX_TABLE_BYTES)):
+            results.tables.append(table)
     for name in [name for name in results.files if name.endswith(".csv")][:_MAX_TABLES]:
         with suppress(OSError):
             if table := parse_table(Path(name), read_below(state_dir, job_id, RESULTS, name, max_bytes=_MAX_TABLE_BYTES)):

@@ -98,7 +98,8 @@ class PlainTerms:
     def leaves(self) -> str:
         """What the job's rounds send."""
         if self.offer.evaluate_only:
-            return f"{self.work.leaves} It tests up to {self.offer.rounds + 1} versions of the model."
+            models = f"up to {self.offer.rounds + 1} versions of the model" if self.offer.rounds else "one finished model"
+            return f"{self.work.leaves} It tests {models}."
         return f"{self.work.leaves} Your site is asked for up to {count(self.offer.rounds, 'such answer')}."
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.engine.engine import Engine
+from fedcore.engine.evaluation_job import EvaluationJob
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
@@ -45,7 +46,7 @@ def build_engine(
     held: HeldSum | None = None,
     rollbacks: int = 0,
     curator: Curator | None = None,
-    kind: Callable[..., Engine] = Engine,
+    kind: Callable[..., Engine] | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -80,7 +81,7 @@ def build_engine(
     state = SharedState(spec, run_id, now)
     plain = PlainRounds(state) if curator is None else ClientPrivateRounds(state, curator)
     protocol = plain if spec.masking is None else SecureRounds(state, held, rollbacks)
-    features: list[Feature] = [LateUpdates(state), ModelSelection(state)]
+    features: list[Feature] = [] if spec.only_evaluates else [LateUpdates(state), ModelSelection(state)]
     if spec.strategy is not None:
         features.append(StrategyRounds(state))
     if spec.evaluation.baselines:
@@ -95,6 +96,7 @@ def build_engine(
             features.append(SampleRatio(state))
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
+    kind = kind or (EvaluationJob if spec.only_evaluates else Engine)
     engine = kind(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
         state.is_request_outdated = is_request_outdated

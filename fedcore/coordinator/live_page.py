@@ -192,7 +192,7 @@ class LivePage:
             "phase": str(engine.phase),
             "size": " · ".join([*size, *describe_clients(spec.simulation)]),
             "round": f"Round {state.round} of {state.rounds}",
-            "done": round(min(state.done / state.rounds, 1.0), 4),
+            "done": round(min(state.done / max(state.rounds, 1), 1.0), 4),
             "progress": []
             if self._finished
             else [text for text in (state.progress(now), *self._limits(clock), state.remaining(now)) if text],

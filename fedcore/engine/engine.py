@@ -95,13 +95,14 @@ class Engine(Driver):
             self._change_spec(event.spec, now)
         elif isinstance(event, msg.EndJob):
             self._told_to_end = True
-            if self.stage not in FINAL_STAGES:
+            if not self._has_succeeded:
                 self.state.stop(event.reason, event.message)
         else:
             self.dispatcher.handle(event, now)
         if self.stage is Stage.BETWEEN and self._is_trained:
-            self.state.pending_end = None  # training is complete, so ignore a failure that arose while the last round was being written
             self._begin_final(TaskKind.EVALUATE, now)
+            if self._has_succeeded:  # ignore a failure that arose while the last round was being written
+                self.state.pending_end = None
         return self.dispatcher.run(self._advance, now)
 
     def next_deadline(self) -> float | None:
@@ -114,6 +115,11 @@ class Engine(Driver):
     def _is_trained(self) -> bool:
         """Whether the current global model is the final one."""
         return self.state.early_success is not None or (self.version is not None and self.version >= self.spec.rounds)
+
+    @property
+    def _has_succeeded(self) -> bool:
+        """Whether the job has its result, so that a request to end it only cuts the remaining stages short."""
+        return self.stage in FINAL_STAGES
 
     def _advance(self, now: float) -> None:
         """Make at most one transition."""
@@ -182,7 +188,8 @@ class Engine(Driver):
                 site = self.spec.workers.display_name(index, self.members.names.get(index))
                 event = SiteEvaluated(version=version, model="federated", site=site, samples=one.samples, metrics=one.metrics)
                 label = {"evaluator": True} if state.is_evaluator(index) else {"noisy": state.has_noisy_metrics or None}
-                state.record(event.model_copy(update=label))
+                intervals = one.find_intervals(one.metrics, noisy=bool(label.get("noisy")))
+                state.record(event.model_copy(update={**label, "intervals": intervals or None}))
         tests = {index: one for index, one in final.evaluations.items() if state.is_evaluator(index)}
         own = {index: one for index, one in (final.evaluations | final.combined).items() if index not in tests}
         if own or tests or (state.server_metrics and state.metrics_version != version):

@@ -45,6 +45,7 @@ def summarize_evaluation(
     # Drop validation metrics named `test_*`: they would be mistaken for test-set results.
     hidden = [name for name in (*own_names, *details) if state.spec.workers.evaluators and name.startswith(TEST_PREFIX)]
     unmasked = own if state.spec.masking is None else {}  # a masked sum always has several organizations
+    intervals = validation.find_intervals(values, noisy=state.has_noisy_metrics)
     event = VersionEvaluated(
         version=version,
         samples=validation.samples,
@@ -53,6 +54,7 @@ def summarize_evaluation(
         clients=validation.clients or None,
         test_samples=test.samples or None,
         metrics=_merge(values, hidden, tested.values) | server,
+        intervals=_merge(intervals, hidden, test.find_intervals(tested.values)) or None,
         server=[*server] or None,
         metric_samples=_merge(find_partial(own.values(), values, pooled), hidden, find_partial(tests.values(), *tested[:2])) or None,
         single_site=[*_merge(_find_sole_sites(state.spec, unmasked), hidden, _find_sole_sites(state.spec, tests))] or None,

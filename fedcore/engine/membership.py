@@ -210,7 +210,7 @@ class Members:
             if hello.index < self.replicas:
                 return hello.index
             return Fault(FaultCode.BUSY, f"index {hello.index} is too high for {self.replicas} declared workers; scale up, or wait")
-        slots = range(self.replicas - self.evaluators)  # an evaluator's index must be requested explicitly
+        slots = range(self.replicas - self.evaluators or self.replicas)  # beside trainers, an evaluator must request its index
         for index, name in self.names.items():
             if name == hello.name and index in slots:
                 return index

@@ -56,6 +56,7 @@ class Startup:
             return None
         lacking = f"{live} of {state.required} required workers"
         lacking += " but not all validation sites" if live >= state.required and not self._is_ready else ""
+        lacking = lacking if state.required else "not all workers were ready"
         message = f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"
         return EndRequest(EndReason.STARTUP_DEADLINE_EXCEEDED, message)
 

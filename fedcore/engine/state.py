@@ -176,9 +176,13 @@ class SharedState:
 
     @property
     def validation_slots(self) -> set[int]:
-        """The evaluators that belong to sites. The job waits for them even while they are absent, unless their site is suspended."""
+        """The evaluators for which the job waits even while they are absent: those of sites that are not suspended.
+
+        A job that only evaluates also waits for its own.
+        """
         sites = self.spec.workers.sites if self.spec.workers.evaluators else ()
-        return {index for site in sites if not site.suspended for index in site.slots if self.is_evaluator(index)} - self.given_up.keys()
+        slots = {index for site in sites if not site.suspended for index in site.slots if self.is_evaluator(index)}
+        return slots.union(self.spec.workers.own_slots if self.spec.only_evaluates else ()) - self.given_up.keys()
 
     def is_evaluator(self, index: int | None) -> bool:
         """Return whether the worker with this index only evaluates."""

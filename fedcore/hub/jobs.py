@@ -149,7 +149,7 @@ class HubJob:
             if not (request.stopped or self.current_status().has_ended):
                 raise ValueError(f"{self.id} has not ended; `fedcore why {self.id}` shows what it is waiting for")
             job = copy.deepcopy(request.job)
-            job["spec"]["rounds"] = rounds or job["spec"]["rounds"]
+            job["spec"] |= {"rounds": rounds} if rounds else {}
             request = request.model_copy(update={"job": job, "stopped": False, "continuations": request.continuations + 1})
             try:
                 check_same_run(request.parse(), self.path)

@@ -106,6 +106,8 @@ class Readiness:
             return f"a round needs {needed} of {spec.workers.trainers} workers"
         if spec.masking is not None and spec.masking.per_round is None and not all(group.members(slots) for group in spec.groups(1)):
             return "too few organizations are left for secure aggregation"
+        if spec.only_evaluates and not present:
+            return "no site is left to evaluate the model"
         if self.validators and self.validators.isdisjoint(present) and (spec.evaluation.metric or "").startswith(TEST_PREFIX):
             return f"{spec.evaluation.metric} needs a validation site"
         return ""

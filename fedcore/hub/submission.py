@@ -59,7 +59,10 @@ def assign_sites(draft: Draft, known: Collection[str], sites: Sequence[str] = ()
         if sites or validation_sites:
             draft.add(where, "the job lists its sites already; remove them, or leave out --sites and --validation-sites")
         return
-    names = [*(sites or sorted(set(known) - set(validation_sites))), *validation_sites]
+    if workers.get("evaluators") and workers["evaluators"] == workers.get("replicas"):  # the job only evaluates
+        names = validation_sites = [*sites, *validation_sites] or sorted(known)
+    else:
+        names = [*(sites or sorted(set(known) - set(validation_sites))), *validation_sites]
     if unknown := [name for name in names if name not in known]:
         draft.add(where, f"{', '.join(unknown)} has not joined the federation; its sites are {', '.join(sorted(known)) or 'none'}")
     if workers.get("evaluators") and not validation_sites:

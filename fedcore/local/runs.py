@@ -15,7 +15,7 @@ from fedcore.local.event_tail import EventTail
 from fedcore.local.resume import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import EVENTS, HUB_JOBS, JOB
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, JOB, MODEL
 from fedcore.reporting.run_directory import find_process
 from fedcore.reporting.views.final_message import short
 from fedcore.reporting.views.live_state import describe_clients
@@ -76,6 +76,16 @@ def find_run(text: str, *, download: bool = False) -> Path:
             raise NoRunError(f"{text} does not exist; `fedcore list` shows the runs in {_RUNS}/")
     check_run_dir(path)
     return path
+
+
+def find_model(run_dir: Path, *, best: bool) -> Path:
+    """Return the file of a run's last or best model. Raise ValueError if there is none, or only the checkpoint of an unfinished run."""
+    if read_summary(run_dir)["phase"] != Phase.SUCCEEDED:
+        raise ValueError(f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`")
+    if not (model := run_dir / (BEST_MODEL if best else MODEL)).is_file():
+        advice = "leave out --best" if (run_dir / MODEL).is_file() else "`kubectl fedjob report JOB --model` copies it from a cluster"
+        raise ValueError(f"{model} does not exist; {advice}")
+    return model
 
 
 def follow(

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from fedcore.metrics.bootstrap import with_terms
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, ONE, find_score_bins, score_bins
+from fedcore.metrics.kinds import CALIBRATION_BINS, KINDS, MAX_SQUARES, ONE, find_score_bins, score_bins
+from fedcore.metrics.recalibration import sum_logits
 from fedcore.metrics.statistic import FAILED, Statistic
 
 if TYPE_CHECKING:
@@ -37,7 +39,7 @@ def mean(values: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        Their sum and their number. It fails if a value is not finite.
+        Their sum, their number and the sum of their squares. It fails if a value is not finite.
 
     Raises
     ------
@@ -50,8 +52,7 @@ def mean(values: ArrayLike) -> Statistic:
     >>> (mean([1.0, 2.0]) + mean([6.0])).value()
     3.0
     """
-    array = _array(values)
-    return from_numbers("ratio", array.sum(dtype=np.float64), array.size)
+    return average("mean", values)
 
 
 def ratio(numerator: float, denominator: float) -> Statistic:
@@ -131,7 +132,7 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     0.75
     """
     decided = _decide(y_true, y_pred, from_logits=from_logits)
-    return FAILED if decided is None else mean(decided.labels == decided.predicted)
+    return FAILED if decided is None else average("proportion", decided.labels == decided.predicted, decided.labels)
 
 
 def precision(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None, num_classes: int | None = None) -> Statistic:
@@ -391,6 +392,107 @@ def calibration(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | No
     return from_numbers("calibration", *np.stack(sums, axis=1).ravel())
 
 
+def brier_score(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
+    """Compute the mean squared difference between the predicted probability and the label of a binary problem.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,)
+        Labels, the integers 0 and 1. Labels of -100 are ignored.
+    y_score : array-like of shape (n,) or (n, 2)
+        The float score of class 1, or of each class.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        The sum of these values, their number and the sum of their squares. It fails if a score is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> from fedcore.metrics import brier_score
+    >>> round(brier_score([0, 1], [0.2, 0.6], from_logits=False).value(), 2)
+    0.1
+    """
+    labels, logits = _binary_logits("brier_score", y_true, y_score, from_logits=from_logits)
+    return FAILED if logits is None else average("bounded_mean", np.square(np.exp(-np.logaddexp(0, -logits)) - labels), labels)
+
+
+def calibration_slope(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
+    """Compute the slope of a logistic regression of the labels on the logits. 1 is ideal; below it, predictions are too extreme.
+
+    Logits are clipped to ±64 and rounded to about 0.001. The slope is undefined if they hardly vary or separate the classes. See Van
+    Calster et al., A Calibration Hierarchy for Risk Models Was Defined, Journal of Clinical Epidemiology 74, 2016.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,)
+        Labels, the integers 0 and 1. Labels of -100 are ignored.
+    y_score : array-like of shape (n,) or (n, 2)
+        The float score of class 1, or of each class.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        A histogram of the logits without labels, the number of positives and the sum of their logits. It fails if a score is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> from fedcore.metrics import calibration_slope
+    >>> round(calibration_slope([0, 0, 0, 1, 0, 1, 1, 1], [0.1] * 4 + [0.9] * 4, from_logits=False).value(), 2)
+    0.5
+    """
+    labels, logits = _binary_logits("calibration_slope", y_true, y_score, from_logits=from_logits)
+    return FAILED if logits is None else from_numbers("calibration_slope", *sum_logits(labels, logits))
+
+
+def calibration_intercept(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
+    """Compute the calibration-in-the-large, in log-odds. 0 is ideal; above it, predicted risks are too low.
+
+    It is the intercept of the regression of `calibration_slope` with the slope fixed at 1.
+
+    Parameters
+    ----------
+    y_true : array-like of shape (n,)
+        Labels, the integers 0 and 1. Labels of -100 are ignored.
+    y_score : array-like of shape (n,) or (n, 2)
+        The float score of class 1, or of each class.
+    from_logits : bool
+        Whether the scores are logits or probabilities. Required.
+
+    Returns
+    -------
+    Statistic
+        A histogram of the logits without labels, and the number of positives. It fails if a score is NaN.
+
+    Raises
+    ------
+    MetricInputError
+        There are more than two classes, the shapes do not match, a probability is out of range, or ``from_logits`` is missing.
+
+    Examples
+    --------
+    >>> from fedcore.metrics import calibration_intercept
+    >>> round(calibration_intercept([0, 1, 1, 1], [0.5] * 4, from_logits=False).value(), 2)
+    1.1
+    """
+    labels, logits = _binary_logits("calibration_intercept", y_true, y_score, from_logits=from_logits)
+    return FAILED if logits is None else from_numbers("calibration_intercept", *sum_logits(labels, logits)[:-1])
+
+
 def labeled_logits(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> NDArray[np.float64]:
     """Return the label and the logit of each sample of a binary problem, as float64 of shape (n, 2); no rows if a score is NaN.
 
@@ -420,7 +522,7 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
     Returns
     -------
     Statistic
-        The sum of the scores and their number. It fails if a prediction is NaN.
+        The sum of the scores, their number and the sum of their squares. It fails if a prediction is NaN.
 
     Raises
     ------
@@ -442,7 +544,7 @@ def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = Non
         np.bincount(images * classes + labels, minlength=len(truth) * classes).reshape(-1, classes)[:, 1:]
         for labels in (decided.labels, decided.predicted, np.where(decided.labels == decided.predicted, decided.labels, 0))
     )
-    return mean(2 * both[true > 0] / (true + predicted)[true > 0])
+    return average("bounded_mean", 2 * both[true > 0] / (true + predicted)[true > 0])
 
 
 def perplexity(y_true: ArrayLike, logits: ArrayLike) -> Statistic:
@@ -496,7 +598,7 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the squared errors and their number. It fails if a value is not finite.
+        The sum of the squared errors, their number and the sum of their squares. It fails if a value is not finite.
 
     Raises
     ------
@@ -510,7 +612,7 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     3.0
     """
     truth, predicted = _pair(y_true, y_pred)
-    return from_numbers("rmse", np.square(truth - predicted).sum(), truth.size)
+    return average("rmse", np.square(truth - predicted), truth)
 
 
 def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
@@ -524,7 +626,7 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     Returns
     -------
     Statistic
-        The sum of the squared errors, and the moments of the targets. It fails if a value is not finite.
+        The first and second moments of the targets and the errors. It fails if a value is not finite.
 
     Raises
     ------
@@ -544,10 +646,14 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
         return FAILED
     origin = truth.flat[0] if truth.size else 0.0  # sums of deviations stay accurate if the values are far from 0
     shift, first, second = Fraction(origin), (truth - origin).sum(), np.square(truth - origin).sum()
-    if not math.isfinite(second):
+    errors = truth - predicted
+    if not math.isfinite(second + np.square(errors).sum()):
         return FAILED
     squares = Fraction(second) + 2 * shift * Fraction(first) + truth.size * shift**2
-    return from_numbers("r2", np.square(truth - predicted).sum(), truth.size, Fraction(first) + truth.size * shift, squares)
+    products = Fraction((errors * (truth - origin)).sum()) + shift * Fraction(errors.sum())
+    sums = np.square(errors).sum(), truth.size, Fraction(first) + truth.size * shift, squares, errors.sum(), products
+    statistic, errors, truth = from_numbers("r2", *sums), errors.ravel(), truth.ravel()
+    return with_terms(statistic, lambda: (range(4), np.column_stack([errors**2, np.ones_like(truth), truth, truth**2])), truth)
 
 
 # Inputs
@@ -651,7 +757,29 @@ def _class_logits(labels: NDArray[np.int64], scores: NDArray[Any], *, from_logit
     return None if np.isnan(logits).any() else logits
 
 
+def _binary_logits(
+    name: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None
+) -> tuple[NDArray[np.int64], NDArray[np.float64] | None]:
+    labels, scores = _flatten(y_true, y_score)
+    if scores.ndim == 2 and scores.shape[1] > 2:
+        raise MetricInputError(f"{name} needs two classes, not {scores.shape[1]}; call it for one class against the rest")
+    logits = _class_logits(labels, scores, from_logits=from_logits)
+    return labels, None if logits is None else logits[:, 0]
+
+
 # Statistics
+
+
+def average(kind: str, values: ArrayLike, targets: NDArray[Any] | None = None) -> Statistic:
+    """Return the sum and the number of values, and the sum of their squares unless they form a proportion.
+
+    ``values`` are float or bool, of any shape. ``targets`` have that shape and any dtype, and serve only to pair samples in a bootstrap.
+    """
+    array = _array(values).ravel()
+    with np.errstate(over="ignore"):
+        squares = [] if kind == "proportion" else [min(float(np.square(array, dtype=np.float64).sum()), MAX_SQUARES)]
+    statistic = from_numbers(kind, array.sum(dtype=np.float64), array.size, *squares)
+    return with_terms(statistic, lambda: (range(2), np.column_stack([array, np.ones(array.size)])), targets)
 
 
 def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
@@ -686,7 +814,11 @@ def _count_by_class(kind: str, decided: _Decisions | None, num_classes: int | No
     labels, predicted, _ = decided
     wrong = labels != predicted
     indexes = np.concatenate([3 * labels[~wrong], 3 * predicted[wrong] + 1, 3 * labels[wrong] + 2])
-    return _counts(kind, _count_classes(kind, decided, num_classes), indexes)
+    return with_terms(
+        _counts(kind, _count_classes(kind, decided, num_classes), indexes),
+        lambda: (np.column_stack([3 * labels, 3 * predicted + 1, 3 * labels + 2]), np.column_stack([~wrong, wrong, wrong])),
+        labels,
+    )
 
 
 def _histogram(kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None) -> Statistic:
@@ -697,4 +829,5 @@ def _histogram(kind: str, y_true: ArrayLike, y_score: ArrayLike, *, from_logits:
     columns = np.arange(logits.shape[1])
     classes = max(len(columns), 2)
     bins = columns * score_bins(classes) + find_score_bins(logits, classes)
-    return _counts(kind, classes, 2 * bins + (labels[:, None] == (1 if classes == 2 else columns)))
+    indexes = 2 * bins + (labels[:, None] == (1 if classes == 2 else columns))
+    return with_terms(_counts(kind, classes, indexes), lambda: (indexes, 1), labels)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore.metrics import recalibration
 from fedcore.metrics.kinds import CALIBRATION_BINS, find_score_bins, score_bins
 from fedcore.metrics.statistic import Statistic
 
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
 
 BIN_COUNTS = (2, 4, 8, 16, 32, 64, 128)
 _SAMPLES_PER_BIN = 8
-_TEMPERATURE = 1.5
-"""Bins have equal width in sigmoid(logit / temperature). With 1, all risks of a rare outcome would fall into a few bins."""
 
 
 def choose_bins(samples: Iterable[tuple[str, int]]) -> int:
@@ -43,11 +42,14 @@ def coarsen(statistic: Statistic, bins: int) -> Statistic:
     if statistic.kind == "calibration":
         columns, size = 3, CALIBRATION_BINS
         starts = list(range(0, size, next(width for width in (1, 2, size) if size // width <= bins)))
-    else:
-        columns, size, steps = 2, score_bins(statistic.classes), np.arange(1, bins)
-        starts = [0, *find_score_bins(_TEMPERATURE * np.log(steps / (bins - steps)), statistic.classes).tolist()]
+    elif statistic.classes:
+        columns, size = 2, score_bins(statistic.classes)
+        starts = [0, *find_score_bins(recalibration.coarse_edges(bins), statistic.classes).tolist()]
+    else:  # the two sums after the histogram count as a bin of their own
+        columns, size = 3, recalibration.BINS + 1
+        starts = [0, *np.searchsorted(recalibration.EDGES, recalibration.coarse_edges(bins) + 1e-9).tolist(), recalibration.BINS]
     entries: Counter[int] = Counter()
     for index, value in statistic.entries.items():
         fine = index // columns % size
         entries[index - columns * (fine - starts[bisect_right(starts, fine) - 1])] += value
-    return Statistic(statistic.kind, statistic.classes, dict(entries))
+    return Statistic(statistic.kind, statistic.classes, dict(entries), statistic.dependent)

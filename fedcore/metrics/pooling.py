@@ -6,7 +6,8 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.metrics.kinds import KINDS
-from fedcore.metrics.statistic import MAX_ENTRIES, MIN_SITE_SUPPORT, Statistic, add_statistics
+from fedcore.metrics.statistic import MAX_ENTRIES, MIN_SITE_SUPPORT, Statistic, add_statistics, reveals_scores
+from fedcore.protocol.intervals import NoInterval, Uncertainty
 from fedcore.protocol.messages import MAX_METRICS
 
 if TYPE_CHECKING:
@@ -31,12 +32,14 @@ class ClientMetrics(NamedTuple):
     """Number of simulated clients."""
     failed: tuple[str, ...] = ()
     """Names of the metrics that were NaN or infinite at some client. They have neither a value nor a statistic."""
+    intervals: dict[str, Uncertainty] | None = None
+    """The confidence intervals of values that have no statistic."""
 
     @classmethod
     def of_evaluation(cls, report: UpdateReport) -> ClientMetrics:
         """Return the evaluation in a report."""
         parts = dict(report.metrics), dict(report.metric_samples), dict(report.statistics)
-        return cls(report.eval_samples, *parts, report.eval_clients, report.failed_metrics)
+        return cls(report.eval_samples, *parts, report.eval_clients, report.failed_metrics, dict(report.intervals) or None)
 
     @classmethod
     def of_training(cls, report: UpdateReport) -> ClientMetrics:
@@ -80,6 +83,15 @@ class ClientMetrics(NamedTuple):
         samples = {name: count for name, count in (self.metric_samples or {}).items() if name not in (self.statistics or ())}
         return self._replace(metrics=pooled.values, metric_samples=samples)
 
+    def find_intervals(self, names: Iterable[str], *, noisy: bool = False) -> dict[str, Uncertainty]:
+        """Return the 95% confidence interval of each of these metrics, or why it has none."""
+        if noisy:
+            return dict.fromkeys(names, NoInterval.NOISY)
+        texts, given = self.statistics or {}, self.intervals or {}
+        return {
+            name: Statistic.from_text(texts[name]).interval() if name in texts else given.get(name, NoInterval.ONLY_VALUE) for name in names
+        }
+
     def pool(self, min_support: int = 0) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
         statistics = {name: Statistic.from_text(text) for name, text in (self.statistics or {}).items()}
@@ -118,10 +130,13 @@ def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
     texts: dict[str, list[str]] = {}
     only_value: set[str] = set()
     failed: set[str] = set()
+    intervals: dict[str, Uncertainty] = {}
     for one in given:
         total, clients = total + one.samples, clients + one.clients
         for name, value in one.metrics.items() if one.samples else ():
             weight = min((one.metric_samples or {}).get(name, one.samples), one.samples)
+            if interval := NoInterval.MEAN_OF_SITES if name in weights else (one.intervals or {}).get(name):
+                intervals[name] = interval
             weights[name] = weights.get(name, 0) + weight
             sums[name] = sums.get(name, 0.0) + weight * value
         failed.update(one.failed if one.samples else ())
@@ -136,7 +151,14 @@ def combine(given: Iterable[ClientMetrics]) -> ClientMetrics:
         if name not in only_value | failed and len({text.rpartition("/")[0] for text in own}) == 1
     }
     partial = {name: weights[name] for name in means if weights[name] < total}
-    return ClientMetrics(total, means, partial, statistics, clients, tuple(sorted(failed)))
+    return ClientMetrics(total, means, partial, statistics, clients, tuple(sorted(failed)), intervals or None)
+
+
+def without_histograms(report: UpdateReport) -> UpdateReport:
+    """Return a report that has confidence intervals in place of its histograms of scores. A suppressed value gets none."""
+    kept = {name: text for name, text in report.statistics.items() if not reveals_scores(text)}
+    names = [name for name in report.statistics if name in report.metrics and name not in kept]
+    return report.model_copy(update={"statistics": kept, "intervals": ClientMetrics.of_evaluation(report).find_intervals(names)})
 
 
 def find_partial(given: Collection[ClientMetrics], names: Iterable[str], pooled: Collection[str]) -> dict[str, int]:

@@ -6,23 +6,39 @@ import math
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.intervals import MIN_PER_CLASS
 from fedcore.metrics.kinds import KINDS
+from fedcore.protocol.intervals import NoInterval
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from numpy.typing import NDArray
+
     from fedcore.metrics.kinds import Entries
+    from fedcore.protocol.intervals import Uncertainty
 
 MAX_ENTRIES = 80_000
 """Maximum number of entries, including zeros, in all statistics of one report. A histogram of scores has 19,456 for two classes."""
 MIN_SITE_SUPPORT = 5
-"""A single site's AUC or average precision is suppressed if it has fewer positives or fewer negatives than this."""
+"""A single site's AUC, average precision, or calibration slope or intercept is suppressed with fewer positives or negatives than this."""
+MAX_TERMS = 500_000
+"""A statistic keeps at most this many `SampleTerms`, which bounds the memory and time of a bootstrap."""
 _HEADROOM_BITS = 7
 """An entry leaves room for its sign and for the sum of 64 such entries."""
 _SHAPE = re.compile(r"([a-z_0-9]{1,32})/([0-9]{1,4})")
+
+
+class SampleTerms(NamedTuple):
+    """What each sample of a batch adds to which entries: integer indexes and float values of shape (n, k)."""
+
+    indexes: NDArray[Any]
+    values: NDArray[Any]
+    targets: NDArray[Any]
+    """Of shape (n,), or empty if unknown. They show whether two evaluations had the same order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +53,17 @@ class Statistic:
         Number of classes; 0 if the kind has none.
     entries : dict of int to int
         The entries that are not zero, by position. Real numbers are in fixed point, so that sums are exact.
+    dependent : bool, default False
+        Whether several observations belong to one person or sample, which rules out a confidence interval.
+    terms : tuple
+        Each sample's part of the entries, while a site compares two models. It is never sent.
     """
 
     kind: str
     classes: int = 0
     entries: Entries = field(default_factory=dict, repr=False)
+    dependent: bool = field(default=False, repr=False)
+    terms: tuple[SampleTerms, ...] = field(default=(), repr=False, compare=False)
 
     def __add__(self, other: object) -> Statistic:
         """Return the statistic of the samples of both. Raise `MetricInputError` if kind or classes differ."""
@@ -57,7 +79,7 @@ class Statistic:
         Parameters
         ----------
         min_support : int, default 0
-            For the AUC and the average precision: the minimum number of positives, and of negatives.
+            For the AUC, the average precision, and the calibration slope and intercept: the minimum number of positives, and of negatives.
 
         Returns
         -------
@@ -70,6 +92,31 @@ class Statistic:
         with suppress(ArithmeticError, ValueError):
             return value if math.isfinite(value := kind.value(self.entries, self.classes)) else None
         return None
+
+    def interval(self) -> Uncertainty:
+        """Compute the 95% confidence interval of the metric. docs/evaluation.md lists the methods.
+
+        Returns
+        -------
+        ConfidenceInterval or str
+            An object with ``low``, ``high`` and ``method``, or the reason why there is no valid interval.
+
+        Examples
+        --------
+        >>> from fedcore.metrics import accuracy
+        >>> interval = accuracy([1] * 50, [1] * 40 + [0] * 10).interval()
+        >>> round(interval.low, 2), round(interval.high, 2), interval.method
+        (0.67, 0.89, 'Wilson')
+        """
+        kind = KINDS[self.kind]
+        if isinstance(kind.interval, NoInterval):
+            return kind.interval
+        if self.dependent:
+            return NoInterval.DEPENDENT
+        if kind.support is None or kind.support(self.entries, self.classes) >= MIN_PER_CLASS:
+            with suppress(ArithmeticError, ValueError):
+                return kind.interval(self.entries, self.classes)
+        return NoInterval.TOO_FEW
 
     def detail(self) -> dict[str, Any] | None:
         """Return the curve or the confusion matrix, as in the ``evaluated`` event; None if there is none."""
@@ -89,6 +136,11 @@ class Statistic:
         return KINDS[self.kind].size(self.classes)
 
     @property
+    def sent_entries(self) -> Entries:
+        """The entries in a message. One more follows the last if the observations are dependent, so masks hide that as well."""
+        return {**self.entries, self.size: 1} if self.dependent else self.entries
+
+    @property
     def is_valid(self) -> bool:
         """Whether it can be sent: it has not failed, and all entries are in range."""
         kind = KINDS[self.kind]
@@ -101,7 +153,7 @@ class Statistic:
 
         The entries are sorted, because the order in which they were added would reveal the order of the records.
         """
-        return f"{self.shape}/{','.join(f'{index}:{value}' for index, value in sorted(self.entries.items()))}"
+        return f"{self.shape}/{','.join(f'{index}:{value}' for index, value in sorted(self.sent_entries.items()))}"
 
     @classmethod
     def from_text(cls, text: str) -> Self:
@@ -128,7 +180,9 @@ class Statistic:
         if match is None or kind is None or not min(kind.max_classes, 2) <= int(match[2]) <= kind.max_classes:
             raise ValueError("unknown kind of statistic, or invalid number of classes")
         pairs = (pair.split(":") for pair in listed.split(",") if listed)
-        return cls(match[1], int(match[2]), {int(index): int(value) for index, value in pairs})
+        classes, entries = int(match[2]), {int(index): int(value) for index, value in pairs}
+        dependent = bool(entries.pop(kind.size(classes), 0))
+        return cls(match[1], classes, entries, dependent)
 
 
 FAILED = Statistic("failed")
@@ -137,7 +191,8 @@ FAILED = Statistic("failed")
 def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
     """Return the sum of one or more statistics. Raise `MetricInputError` if their shapes differ."""
     entries: dict[int, int] = {}
-    first = None
+    first, dependent = None, False
+    terms: list[tuple[SampleTerms, ...]] = []
     for statistic in statistics:
         first = first or statistic
         if statistic.kind == FAILED.kind:
@@ -146,8 +201,12 @@ def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
             raise MetricInputError(f"cannot add the statistics {first.shape} and {statistic.shape} (kind/classes)")
         for index, value in statistic.entries.items():
             entries[index] = entries.get(index, 0) + value
+        dependent |= statistic.dependent
+        terms.append(statistic.terms)
     assert first is not None
-    return Statistic(first.kind, first.classes, {index: value for index, value in entries.items() if value})
+    batches = tuple(batch for own in terms for batch in own)
+    kept = batches if all(terms) and sum(batch.indexes.size for batch in batches) <= MAX_TERMS else ()
+    return Statistic(first.kind, first.classes, {index: value for index, value in entries.items() if value}, dependent, kept)
 
 
 def reveals_scores(text: str) -> bool:

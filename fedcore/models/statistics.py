@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.strategy import Replies, Request, Strategy, StrategyContext
+from fedcore.strategy import Replies, Request, Strategy, StrategyContext, StrategyError
 from fedcore.tables.statistics.description import result_files
-from fedcore.tables.statistics.question import read_question
+from fedcore.tables.statistics.question import read_grouping, read_question
 from fedcore.tables.statistics.sums import from_sums, zero_sums
 
 if TYPE_CHECKING:
@@ -34,10 +34,11 @@ class PooledStatistics(Strategy):
     def __init__(self, context: StrategyContext) -> None:
         super().__init__(context)
         self._question = read_question(context.task_parameters)
+        self._labels = list(grouping.groups) if (grouping := read_grouping(context.task_parameters)) else []
 
     def start(self, weights: Weights) -> Weights:  # noqa: ARG002 - the signature of the method
         """Return zeros with the shapes and dtypes of `fedcore.tables.statistics.sums.to_sums`."""
-        return zero_sums(self._question)
+        return zero_sums(self._question, self._labels)
 
     def request(self, state: Weights, round: int) -> Request:  # noqa: A002, ARG002 - as above
         """Ask for the sites' sums, which have the shapes and dtypes of ``state``."""
@@ -46,5 +47,8 @@ class PooledStatistics(Strategy):
     def update(self, state: Weights, replies: Replies) -> Weights:  # noqa: ARG002 - as above
         """Return the new totals, with the shapes and dtypes of ``state``, and write them as tables."""
         totals = dict(replies)
-        self.context.files.update(result_files(from_sums(totals)))
+        summary = from_sums(totals)
+        if summary.by and not summary.rows:
+            raise StrategyError("no site has two groups with enough people; check the values of the parameter by, or merge groups")
+        self.context.files.update(result_files(summary))
         return totals

@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
 
+from fedcore.protocol.intervals import Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.reasons import Outcome, Phase, Result  # noqa: TC001 - as above
 
 
@@ -470,7 +471,7 @@ class VersionEvaluated(Event):
 
     omitted_if_none = frozenset(
         {"clients", "test_samples", "metric_samples", "failed", "pooled", "noisy", "server", "details", "resolution"}
-        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final", "single_site"}
+        | {"main_metric", "mode", "best_version", "reached_target", "not_compared", "final", "single_site", "intervals"}
     )
 
     event: Literal["evaluated"] = "evaluated"
@@ -485,6 +486,8 @@ class VersionEvaluated(Event):
     """Number of samples behind the metrics with the prefix ``test_``, which come from workers that only evaluate."""
     metrics: Mapping[str, float]
     """The metrics by name. Those that are not in ``pooled`` or ``server`` are means of the workers' values, weighted by samples."""
+    intervals: Mapping[str, Uncertainty] | None = None
+    """By metric: its 95% confidence interval, with ``low``, ``high`` and ``method``, or a string that says why it has none."""
     metric_samples: Mapping[str, int] | None = None
     """Number of samples behind each metric that only some of the workers have reported."""
     single_site: list[str] | None = None
@@ -518,7 +521,7 @@ class VersionEvaluated(Event):
 class SiteEvaluated(Event):
     """A model has been evaluated on the data of one site or simulated client. Written after the last round."""
 
-    omitted_if_none = frozenset({"trained_on", "noisy", "evaluator"})
+    omitted_if_none = frozenset({"trained_on", "noisy", "evaluator", "intervals", "differences"})
 
     event: Literal["site_evaluated"] = "site_evaluated"
     version: int
@@ -533,6 +536,10 @@ class SiteEvaluated(Event):
     """Number of validation samples."""
     metrics: Mapping[str, float]
     """Metrics that are undefined or suppressed for this site are absent."""
+    intervals: Mapping[str, Uncertainty] | None = None
+    """As in ``evaluated``."""
+    differences: Mapping[str, Uncertainty] | None = None
+    """For a site's own model on its own data: the intervals of the global model's value minus this one."""
     noisy: bool | None = None
     """True if the metrics have the noise of differential privacy."""
     evaluator: bool | None = None

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, StringConstraints, ValidationError, model_validator
 
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
+from fedcore.protocol.intervals import Uncertainty
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
@@ -273,7 +274,7 @@ class Welcome(Message):
     session: str = Field(repr=False)
     run_id: str
     index: int = Field(ge=0, lt=MAX_WORKERS)
-    replicas: int = Field(ge=1, le=MAX_WORKERS)
+    replicas: int = Field(ge=0, le=MAX_WORKERS)
     seed: int
     heartbeat_seconds: float = Field(ge=0.1, le=3600)
     inline_limit_bytes: int = INLINE_LIMIT_BYTES
@@ -471,6 +472,9 @@ class HeartbeatReply(Message):
     deadline_seconds: float
 
 
+_Intervals: TypeAlias = Annotated[dict[str, Uncertainty], Field(max_length=MAX_METRICS), BeforeValidator(accept_empty_array)]
+
+
 class ModelScore(Message):
     """The metrics of a model in the answer to a `BaselineOrder`."""
 
@@ -481,6 +485,10 @@ class ModelScore(Message):
     """The index of the client whose validation data was used; None for that of all simulated clients."""
     samples: int = Field(ge=0, lt=2**53)
     metrics: _Values = Field(default_factory=dict, max_length=MAX_METRICS)
+    intervals: _Intervals = Field(default_factory=dict)
+    """The 95% confidence interval of each metric, or why it has none."""
+    differences: _Intervals = Field(default_factory=dict)
+    """For a client's own model on its own data: the same for the global model's value minus this one."""
 
 
 class UpdateReport(Message):
@@ -499,6 +507,8 @@ class UpdateReport(Message):
     """Additive statistics of the metrics that can be pooled (`fedcore.metrics.Statistic.to_text`), including those without a value in
     ``metrics``.
     """
+    intervals: _Intervals = Field(default_factory=dict)
+    """For each metric whose histogram of scores stays at the site: its 95% confidence interval, or why it has none."""
     failed_metrics: tuple[str, ...] = ()
     """Names of the metrics that were NaN or infinite. Unlike a metric that is left out, these get no value from other workers either."""
     eval_samples: int = Field(0, ge=0, lt=2**53)

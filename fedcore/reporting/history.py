@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from fedcore.protocol.intervals import Uncertainty
+
 FAULTS = {
     "coordinator_resumed": "coordinator restarted",
     "worker_restarted": "worker restarted",
@@ -125,6 +127,8 @@ class RunHistory:
     """By worker and round. Workers are sorted by index."""
     measured: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
     """Metrics of the global model by version. Version *n* is the global model after *n* rounds."""
+    intervals: Mapping[int, Mapping[str, Uncertainty]] = field(default_factory=dict)
+    """Their confidence intervals."""
     measured_at: Mapping[int, float] = field(default_factory=dict)
     """Seconds from the start of the run to each version."""
     incidents: Sequence[Incident] = ()
@@ -313,6 +317,7 @@ class RunHistoryBuilder:
             rounds=rows,
             entries={worker: self._entries[worker] for worker in sorted(self._entries, key=natural_order)},
             measured=state.measured,
+            intervals={event.version: event.intervals or {} for event in state.evaluations},
             measured_at=self._measured_at,
             incidents=self._incidents,
             outages=self._outages,

@@ -56,6 +56,8 @@ class Section:
 
     title: str
     notes: Sequence[str] = ()
+    paragraphs: Sequence[tuple[str, str]] = ()
+    """Each has a run-in heading, which may be empty, and its text."""
     headlines: Sequence[Headline] = ()
     facts: Sequence[tuple[str, str]] = ()
     lead: Sequence[Table] = ()
@@ -83,6 +85,8 @@ class Page:
     job: str = ""
     sections: Sequence[Section] = ()
     """They are shown before ``job``."""
+    is_document: bool = False
+    """Whether it has one narrow column, like a paper."""
 
 
 def picture(name: str, files: Mapping[str, bytes], caption: str) -> Picture:

@@ -7,10 +7,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from fedcore._util.text import count, first_names, metric_value
+from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.protocol.run_files import BEST_MODEL, MODEL
 from fedcore.reporting.html_page import Headline, Section, Table, picture
+from fedcore.reporting.intervals import describe_intervals, limits, with_interval
 from fedcore.reporting.sites import SiteResults, with_global_result
 from fedcore.reporting.summary import describe_best_coverage, metric_source
+from fedcore.reporting.validation import validation_table
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
 
 if TYPE_CHECKING:
@@ -42,6 +45,8 @@ class LearningCurve:
     caption: str
     lines: Mapping[str, Mapping[int, float]]
     best_round: int | None
+    bands: Mapping[str, Mapping[int, ConfidenceInterval]]
+    """The confidence intervals of the lines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +66,7 @@ class SiteGains:
     caption: str
     metric: str
     values: Mapping[str, Mapping[str, float]]
+    intervals: Mapping[tuple[str, str], ConfidenceInterval]
 
 
 ModelPlot: TypeAlias = LearningCurve | ScoreDetail | SiteGains
@@ -80,18 +86,23 @@ def model_plots(history: RunHistory, taken: Collection[str] = ()) -> dict[str, M
 
 def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]:
     lines: dict[str, dict[str, Mapping[int, float]]] = {}
+    bands: dict[str, dict[str, dict[int, ConfidenceInterval]]] = {}
     sources: dict[str, list[str]] = {}
     for name in history.metric_names:
         is_test = history.evaluators and name.startswith(TEST_PREFIX)
         base = name.removeprefix(TEST_PREFIX) if is_test else name
-        lines.setdefault(base, {})["test set" if is_test else "validation"] = history.curve(name)
+        label = "test set" if is_test else "validation"
+        lines.setdefault(base, {})[label] = history.curve(name)
+        if band := {version: one for version, own in history.intervals.items() if isinstance(one := own.get(name), ConfidenceInterval)}:
+            bands.setdefault(base, {})[label] = band
         where = "on the test set" if is_test else f"on the validation data ({_source(history, name)})"
         sources[base] = [*sources[base], where] if base in sources else [f"of the global model {where}"]
     for name in main_first(history.trained, None):
         lines.setdefault(name, {})["training"] = history.trained[name]
         sources.setdefault(name, []).append("as reported by the workers during training")
-    for name in list(lines)[:_MAX_CURVES]:
-        yield name, LearningCurve(name, f"{name} {', and '.join(sources[name])}.", lines[name], history.best_round)
+    for name in list(lines)[:_MAX_CURVES] if history.rounds else ():
+        caption = f"{name} {', and '.join(sources[name])}.{' Shaded: 95% confidence interval.' if name in bands else ''}"
+        yield name, LearningCurve(name, caption, lines[name], history.best_round, bands.get(name, {}))
 
 
 def _details(history: RunHistory) -> Iterator[tuple[str, ScoreDetail]]:
@@ -102,15 +113,17 @@ def _details(history: RunHistory) -> Iterator[tuple[str, ScoreDetail]]:
     for name in main_first(known, history.main_metric)[:_MAX_DETAILS]:
         kind, is_test = known[name]["kind"], bool(history.evaluators) and name.startswith(TEST_PREFIX)
         title, meaning = _DETAILS[kind]
-        value = f" ({name} {metric_value(event.metrics[name])})" if name in event.metrics else ""
+        interval = f", 95% CI {text}" if (text := limits((event.intervals or {}).get(name))) else ""
+        value = f" ({name} {metric_value(event.metrics[name])}{interval})" if name in event.metrics else ""
         where = "the test set" if is_test else "the pooled validation data"
-        caption = f"{meaning} The global model after round {event.version}, on {where}{value}."
+        model, when = (f"global model after round {event.version}", f", round {event.version}") if history.rounds else ("model", "")
+        caption = f"{meaning} The {model}, on {where}{value}."
         file = (TEST_PREFIX if is_test else "") + (kind if kind == "confusion_matrix" else f"{kind}_curve")
-        yield file, ScoreDetail(f"{title}, {'test set, ' if is_test else ''}round {event.version}", caption, known[name])
+        yield file, ScoreDetail(f"{title}{', test set' if is_test else ''}{when}", caption, known[name])
 
 
 def _gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
-    results = _site_results(history)
+    results = site_results(history)
     values = {}
     for site in results.sites:
         known = {model: value for model in results.models if (value := results.value(model, site)) is not None}
@@ -119,11 +132,15 @@ def _gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
     if results.metric is not None and 0 < len(values) <= _MAX_PLOTTED_SITES:
         hidden = [site for site in results.sites if site not in values]
         caption = f"{results.metric} of each model on each site's validation data."
+        known_intervals = {(site, model): results.interval(model, site, results.metric) for site in values for model in values[site]}
+        intervals = {key: one for key, one in known_intervals.items() if isinstance(one, ConfidenceInterval)}
+        caption += " Lines: 95% confidence intervals. Judge a gain by its own interval, not by their overlap." if intervals else ""
         caption += f" Not shown: {first_names(hidden, 5)}." if hidden else ""
-        yield "sites", SiteGains("Alone against federated", caption, results.metric, values)
+        yield "sites", SiteGains("Alone against federated", caption, results.metric, values, intervals)
 
 
-def _site_results(history: RunHistory) -> SiteResults:
+def site_results(history: RunHistory) -> SiteResults:
+    """Return the results of each model on each site's data."""
     latest = history.latest
     mode = latest.mode if latest is not None and latest.main_metric == history.main_metric else None
     return SiteResults(with_global_result(history.sites, latest), history.main_metric, mode)
@@ -142,7 +159,8 @@ def model_sections(
     code = _LOADING if summary["rounds_completed"] else ""
     if code and history.best_round is not None:
         code = code.replace("it is beside this report", f"or {BEST_MODEL}, from round {history.best_round}")
-    tables = _site_results(history).tables()
+    validation = None if history.rounds else validation_table(history.sites)
+    tables = [validation] if validation else site_results(history).tables()
     return [
         Section(
             "Model",
@@ -153,7 +171,7 @@ def model_sections(
         ),
         Section(
             "Sites",
-            notes=_missing(history),
+            notes=describe_missing_baselines(history),
             lead=tables[:1],
             pictures=[drawn[name] for name, plot in plots.items() if isinstance(plot, SiteGains)],
             tables=tables[1:],
@@ -166,9 +184,10 @@ def _headlines(summary: Mapping[str, Any], history: RunHistory) -> list[Headline
         return []
     version, main = max(history.measured), history.main_metric or ""
     latest, best = history.measured[version], history.best_round
-    found = [Headline(name, metric_value(latest[name]), f"{_source(history, name)}, round {version}") for name in main_first(latest, main)][
-        :_MAX_HEADLINES
-    ]
+    if not history.rounds and f"{TEST_PREFIX}roc_auc" in latest:
+        main = f"{TEST_PREFIX}roc_auc"  # a validation selects no model, and this is its usual result
+    when = f", round {version}" if history.rounds else ""
+    found = [Headline(name, metric_value(latest[name]), _source(history, name) + when) for name in main_first(latest, main)]
     if best is not None and best != version and main in history.measured.get(best, {}):
         where = f"{_source(history, main)}, round {best}{', on part of the data' if describe_best_coverage(summary) else ''}"
         found.insert(1, Headline(f"best {main}", metric_value(history.measured[best][main]), where))
@@ -181,11 +200,12 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
     last, best, latest = max(history.measured), history.best_round, history.latest
     columns = {"initial": 0} if last and 0 in history.measured else {}
     columns |= {f"best, round {best}": best} if best is not None and best != last and best in history.measured else {}
-    columns[f"last, round {last}"] = last
+    columns[f"last, round {last}" if history.rounds else "value"] = last
     rows = []
     for name in history.metric_names:
-        values = [history.measured[version].get(name) for version in columns.values()]
-        rows.append((name, *("n/a" if value is None else metric_value(value) for value in values), _source(history, name)))
+        values = [(history.measured[version].get(name), history.intervals.get(version, {}).get(name)) for version in columns.values()]
+        cells = ["n/a" if value is None else with_interval(value, interval) for value, interval in values]
+        rows.append((name, *cells, _source(history, name)))
     notes = []
     if latest is not None and latest.samples:
         holders = count(latest.workers, "worker") if latest.clients is None else count(latest.clients, "simulated client")
@@ -198,10 +218,11 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
         notes.append(f"Resolution of the last {name}: scores in one bin count as ties, which changes it by at most {error:.4f}.")
     if latest is not None and latest.test_samples:
         notes.append(f"The test set has {count(latest.test_samples, 'sample')}.")
-    if best is not None and latest is not None and latest.mode is not None:
+    if history.rounds and best is not None and latest is not None and latest.mode is not None:
         notes.append(f"Round {best} is the best, with the {'lowest' if latest.mode == 'min' else 'highest'} {history.main_metric}.")
     if coverage := describe_best_coverage(summary):
         notes.append(f"The best value {coverage}.")
+    notes.append(describe_intervals((name, history.intervals.get(last, {}).get(name)) for name in history.measured[last]))
     sources = {row[-1] for row in rows}
     if any(source.startswith("pooled") for source in sources):
         notes.append("Pooled: computed once from the samples of all sites that report the metric.")
@@ -212,7 +233,7 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
     return [Table("Metrics", ("metric", *columns, "source"), rows, " ".join(notes))]
 
 
-def _missing(history: RunHistory) -> list[str]:
+def describe_missing_baselines(history: RunHistory) -> list[str]:
     """Say which baselines are missing, grouped by reason."""
     arrived = {(one.model, one.trained_on) for one in history.sites}
     latest = {(one.model, one.site): one.reason for one in history.missing_baselines if (one.model, one.site) not in arrived}

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 _PICTURES = {".png": "image/png", ".svg": "image/svg+xml"}
 _MAX_SHOWN, _MAX_BYTES = 12, 2_000_000
 _MAX_ROWS, _MAX_COLUMNS, _MAX_CELL = 160, 16, 80
+_MAX_SENTENCE = 1000
+_PREFORMATTED = ("table_1.csv", "warnings.csv", "curve_warnings.csv")
+"""Their cells are ready to print."""
 _FLOAT = re.compile(r"-?\d+(\.\d+(e[-+]?\d+)?|e[-+]?\d+)")
 
 
@@ -33,22 +36,27 @@ def result_files(run_dir: Path) -> list[Path]:
 
 def result_tables(run_dir: Path) -> list[Table]:
     """Return the CSV files that are small enough to show, with numbers rounded to four digits."""
-    return _tables(result_files(run_dir))
+    return list(shown_tables(result_files(run_dir)).values())
 
 
-def _tables(paths: Sequence[Path]) -> list[Table]:
-    return [table for path in _small(paths, ".csv") if (table := parse_table(path, path.read_bytes()))]
+def shown_tables(paths: Sequence[Path]) -> dict[Path, Table]:
+    """Return those of the files that can be shown as tables."""
+    return {path: table for path in _small(paths, ".csv") if (table := parse_table(path, path.read_bytes()))}
+
+
+def result_pictures(paths: Sequence[Path]) -> dict[Path, Picture]:
+    """Return those of the files that can be shown as pictures."""
+    encoded = {path: base64.b64encode(path.read_bytes()).decode() for path in _small(paths, *_PICTURES)}
+    return {
+        path: Picture(f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{data}", _title(path)) for path, data in encoded.items()
+    }
 
 
 def results_section(paths: Sequence[Path], folder: str = f"{RESULTS}/") -> Section:
     """Return the report's section on result files: pictures, tables, and their list. ``folder`` is their path from the report."""
-    tables, files = _tables(paths), [(folder + path.name, size(path.stat().st_size)) for path in paths]
-    pictures = [
-        Picture(f"result-{path.name}", f"data:{_PICTURES[path.suffix]};base64,{base64.b64encode(path.read_bytes()).decode()}", _title(path))
-        for path in _small(paths, *_PICTURES)
-    ]
+    files = [(folder + path.name, size(path.stat().st_size)) for path in paths]
     listing = [Table("Files", ("file", "size"), files)] if files else []
-    return Section("Results", pictures=pictures, tables=tables + listing)
+    return Section("Results", pictures=[*result_pictures(paths).values()], tables=[*shown_tables(paths).values(), *listing])
 
 
 def _small(paths: Sequence[Path], *suffixes: str) -> list[Path]:
@@ -68,6 +76,9 @@ def parse_table(path: Path, content: bytes) -> Table | None:
         return None
     if not 1 < len(lines) <= _MAX_ROWS + 1 or len(lines[0]) > _MAX_COLUMNS or any(len(line) != len(lines[0]) for line in lines):
         return None
+    if path.name in _PREFORMATTED:
+        head, *rows = ([printable(text[:_MAX_SENTENCE]) for text in line] for line in lines)
+        return Table(_title(path), head, rows, words=len(head) == 1)
     head, *rows = ([_cell(text) for text in line] for line in lines)
     return Table(_title(path), head, rows)
 

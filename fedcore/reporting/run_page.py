@@ -12,7 +12,7 @@ from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
 from fedcore.reporting.history import FAULTS
 from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.reporting.model import model_plots, model_sections
-from fedcore.reporting.summary import describe_caveats
+from fedcore.reporting.summary import describe_caveats, describe_progress
 from fedcore.reporting.tables import metric_columns
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def run_page(
     phase = summary["phase"]
     messages = [summary["message"]] if summary["message"] else []
     messages += describe_caveats(summary)
-    if not history.rounds:
+    if not history.rounds and summary["rounds_target"] != 0:
         messages.append("There are no plots, because no round was started.")
     tables = [_incidents(history), _workers(history), _differences(history), _rounds(history)]
     operations = Section(
@@ -95,7 +95,7 @@ def run_page(
 
 def describe_ending(summary: Mapping[str, Any]) -> str:
     """Return a run's phase and rounds, and the reason if it has ended early."""
-    phase, done = summary["phase"], f"{summary['rounds_completed']} of {summary['rounds_target'] or '?'} rounds"
+    phase, done = summary["phase"], describe_progress(summary)
     is_regular = phase == Phase.RUNNING or (phase, summary["reason"]) == (Phase.SUCCEEDED, EndReason.COMPLETED)
     return f"{phase}: {done}" if is_regular else f"{phase}: {summary['reason']} after {done}"
 
@@ -113,7 +113,7 @@ def _facts(summary: Mapping[str, Any], history: RunHistory) -> list[tuple[str, s
         ("workers", number(history.declared)),
         ("of which only evaluate", number(history.evaluators or None)),
         ("required for a round", number(quorum["required"])),
-        ("rounds with quorum", f"{quorum['rounds_with_quorum']} of {summary['rounds_completed']}"),
+        ("rounds with quorum", f"{quorum['rounds_with_quorum']} of {summary['rounds_completed']}" if history.rounds else ""),
         ("updates accepted", number(updates["accepted"])),
         *((f"updates {result}", number(updates[result])) for result in ("late", "duplicate", "rejected", "empty") if updates.get(result)),
         *([("updates declined, privacy budget spent", number(updates["budget_spent"]))] if "budget_spent" in updates else []),

@@ -34,6 +34,7 @@ _ENDING = ("schema", "job", "aggregation", "run_id", "phase", "reason", "rounds_
 _SHARED = (
     *_ENDING,
     *("metrics", "initial_metrics", "main_metric", "mode", "best", "target_round", "evaluators", "updates", "workers_left_out"),
+    "metrics_intervals",
     *("metrics_pooled", "metrics_noisy", "metrics_server", "metrics_partial", "metrics_resolution", "sites", "validation_sites"),
 )
 _MAX_FILES, _MAX_FILE_BYTES = 100, 5 * 2**20
@@ -101,7 +102,7 @@ class _SharedEvents:
                 case VersionEvaluated():
                     names = event.single_site or []
                     self.omitted.update(names)
-                    changes = _without(event, names, "metrics", "details", "resolution", "metric_samples")
+                    changes = _without(event, names, "metrics", "intervals", "details", "resolution", "metric_samples")
                     if event.main_metric in names:
                         unranked.add(event.version)
                     if unranked & {event.version, event.best_version}:

@@ -6,15 +6,19 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import metric_value, natural_order
+from fedcore._util.text import natural_order
+from fedcore.metrics.intervals import transform
 from fedcore.protocol.events import SiteEvaluated
+from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
 from fedcore.reporting.html_page import Table
+from fedcore.reporting.intervals import describe_intervals, with_interval
 from fedcore.spec.main_metric import MODES, TEST_PREFIX, leading_metric, main_first
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.protocol.events import VersionEvaluated
+    from fedcore.protocol.intervals import Uncertainty
 
 MIN_SAMPLES = 10
 """Results from fewer validation samples are suppressed: they say little about the model, and much about the records."""
@@ -31,6 +35,21 @@ class _Suppressed:
 _Value = float | _Suppressed | None
 _Key = tuple[str, str | None, str | None]
 """The model, the site that trained it alone, and the site that evaluated it."""
+
+
+class _Shown:
+    """Formats the values of a table, and collects their intervals for its note."""
+
+    def __init__(self) -> None:
+        self._intervals: list[tuple[str, Uncertainty | None]] = []
+
+    def text(self, name: str, value: _Value, interval: Uncertainty | None) -> str:
+        if isinstance(value, int | float):
+            self._intervals.append((name, interval))
+        return _text(value, interval)
+
+    def explain(self, note: str) -> str:
+        return f"{note} {describe_intervals(self._intervals)}".strip()
 
 
 class SiteResults:
@@ -63,6 +82,11 @@ class SiteResults:
         """Return the main metric of a model on a site's data, or None if it is unknown or suppressed; see `_compared`."""
         found = self._compared(model, site, self.metric or "")
         return None if isinstance(found, _Suppressed) else found
+
+    def interval(self, model: str, site: str | None, metric: str) -> Uncertainty | None:
+        """Return the confidence interval of a model's result on a site's data, where ``alone`` is the site's own model."""
+        event = self._events.get((model, site if model == "alone" else None, site))
+        return None if event is None else (event.intervals or {}).get(metric)
 
     def tables(self) -> list[Table]:
         """Return the tables for which there are results."""
@@ -98,14 +122,17 @@ class SiteResults:
         samples = max(event.samples for event in self._events.values() if event.site == site)
         return f"{samples:,}" if samples >= self._min_samples else _SUPPRESSED
 
-    def _gain(self, site: str | None, metric: str) -> str:
+    def _gain(self, site: str | None, metric: str, shown: _Shown) -> str:
         alone, federated = (self._compared(model, site, metric) for model in ("alone", "federated"))
         if not isinstance(alone, int | float) or not isinstance(federated, int | float):
             return _MISSING if None in {alone, federated} else _SUPPRESSED
         if metric not in self._modes:
             return _MISSING
         gain = federated - alone if self._modes[metric] == "max" else alone - federated
-        return ("+" if gain > 0 else "") + metric_value(gain)
+        interval = NoInterval.MEAN_OF_SITES if site is None else (self._events["alone", site, site].differences or {}).get(metric)
+        if isinstance(interval, ConfidenceInterval) and self._modes[metric] == "min":
+            interval = transform(interval, lambda difference: 0 - difference)
+        return ("+" if gain > 0 else "") + shown.text(f"gain in {metric}", gain, interval)
 
     def _comparison(self) -> Table | None:
         if self.metric is None or not {"alone", "pooled"} & set(self.models):
@@ -114,27 +141,31 @@ class SiteResults:
         by_metric = len(eval_sites) == 1
         has_gain = {"alone", "federated"} <= set(models) and any(name in self._modes for name in self.metrics[: None if by_metric else 1])
 
+        shown = _Shown()
+
         def cells(site: str | None, metric: str) -> list[str]:
-            gain = [self._gain(site, metric)] if has_gain else []
-            return [*(_text(self._compared(model, site, metric)) for model in models), *gain]
+            intervals = {model: NoInterval.MEAN_OF_SITES if site is None else self.interval(model, site, metric) for model in models}
+            values = [shown.text(metric, self._compared(model, site, metric), intervals[model]) for model in models]
+            return [*values, self._gain(site, metric, shown)] if has_gain else values
 
         head = [*models, *(["gain"] if has_gain else [])]
         meanings = {
             "alone": "Alone: the model that the site trained on its own data, for as many rounds and epochs.",
             "federated": "Federated: the final global model.",
             "pooled": "Pooled: a model trained on the data of all sites in one place.",
-            "gain": "Gain: how much better federated is than alone.",
+            "gain": "Gain: how much better federated is than alone; if its interval includes 0, it may be chance.",
         }
         note = " ".join(meanings[name] for name in head)
         if by_metric:
             note = f"On the validation data of {eval_sites[0] or ALL_SITES} (samples: {self._samples(eval_sites[0])}). {note}"
-            return Table("Alone against federated", ("metric", *head), [(name, *cells(eval_sites[0], name)) for name in self.metrics], note)
+            rows = [(name, *cells(eval_sites[0], name)) for name in self.metrics]
+            return Table("Alone against federated", ("metric", *head), rows, shown.explain(note))
         direction = {"max": " (higher is better)", "min": " (lower is better)"}.get(self._modes.get(self.metric, ""), "")
         note = f"{self.metric}{direction} on each site's validation data. {note}"
         if None in eval_sites:
             note += " Mean of sites: weighted by samples, over the sites that have all values."
         rows = [(site or "mean of sites", *cells(site, self.metric)) for site in eval_sites]
-        return Table("Alone against federated", ("site", *head), rows, note)
+        return Table("Alone against federated", ("site", *head), rows, shown.explain(note))
 
     def _by_site(self) -> Table | None:
         ordered = dict.fromkeys([*self._eval_sites, *self.sites[:_MAX_SITES], None])
@@ -143,14 +174,16 @@ class SiteResults:
             len(eval_sites) == 1 and eval_sites == self._eval_sites and self.metrics
         ):  # the comparison has the same numbers
             return None
-        rows = [
-            (self._label(site), self._samples(site), *(_text(self._get("federated", None, site, name)) for name in self.metrics))
-            for site in eval_sites
-        ]
+        shown = _Shown()
+
+        def cell(site: str | None, metric: str) -> str:
+            return shown.text(metric, self._get("federated", None, site, metric), self.interval("federated", site, metric))
+
+        rows = [(self._label(site), self._samples(site), *(cell(site, name) for name in self.metrics)) for site in eval_sites]
         note = "The final global model on each site's validation data."
         if any(event.noisy for event in self._events.values()):
             note += " With noise: because of differential privacy, the value of a single site can be far from the true one."
-        return Table("Results by site", ("site", "samples", *self.metrics), rows, note)
+        return Table("Results by site", ("site", "samples", *self.metrics), rows, shown.explain(note))
 
     def _label(self, site: str | None) -> str:
         event = self._events["federated", None, site]
@@ -182,7 +215,8 @@ def with_global_result(events: Sequence[SiteEvaluated], final: VersionEvaluated 
     if final is None or not any(one.site is None and (one.version, one.samples) == (final.version, final.samples) for one in events):
         return list(events)
     metrics = {name: value for name, value in final.metrics.items() if not (final.test_samples and name.startswith(TEST_PREFIX))}
-    return [SiteEvaluated(version=final.version, model="federated", site=None, samples=final.samples, metrics=metrics), *events]
+    fields = final.model_dump(include={"version", "samples", "intervals"})
+    return [SiteEvaluated(model="federated", site=None, metrics=metrics, **fields), *events]
 
 
 def comparison_tables(
@@ -195,5 +229,5 @@ def comparison_tables(
     return SiteResults(events, main_metric, mode, min_samples).tables()
 
 
-def _text(value: _Value) -> str:
-    return _MISSING if value is None else _SUPPRESSED if isinstance(value, _Suppressed) else metric_value(value)
+def _text(value: _Value, interval: Uncertainty | None = None) -> str:
+    return _MISSING if value is None else _SUPPRESSED if isinstance(value, _Suppressed) else with_interval(value, interval)

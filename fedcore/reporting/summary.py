@@ -143,9 +143,11 @@ def _selection(state: RunState, last: VersionEvaluated) -> dict[str, Any]:
     for event in state.evaluations:
         for name in event.failed or ():
             failed.setdefault(name, set()).add(event.version)
+    is_final = last.version == max(state.with_quorum, default=0)
     known = {
         "metrics_failed": {name: sorted(versions) for name, versions in sorted(failed.items())} or None,
         "rounds_not_compared": sorted({event.version for event in state.evaluations if event.not_compared}) or None,
+        "metrics_intervals": last.model_dump(mode="json", include={"intervals"})["intervals"] if is_final else None,
         "metrics_pooled": last.pooled,
         "metrics_noisy": last.noisy,
         "metrics_server": last.server,
@@ -201,6 +203,12 @@ def _name_rounds(numbers: Collection[int]) -> str:
 def describe_note(site: str, note: str) -> str:
     """Quote a site's note, which is untrusted text."""
     return f'{site} says: "{printable(note)}"'
+
+
+def describe_progress(summary: Mapping[str, Any]) -> str:
+    """Return the completed and the planned rounds, as in ``3 of 10 rounds``."""
+    target = summary["rounds_target"]
+    return "no training" if target == 0 else f"{summary['rounds_completed']} of {target or '?'} rounds"
 
 
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:

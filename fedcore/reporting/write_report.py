@@ -121,7 +121,8 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
 
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]
-    page = render(run_page(summary, history, pictures, job=job, notes=notes, results=results, disclosure=_read_disclosure(run_dir)))
+    disclosure = _read_disclosure(run_dir, summary.get("epsilon"))
+    page = render(run_page(summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure))
     folder = run_dir / PLOTS
     folder.mkdir(exist_ok=True)
     files = {f"{name}.{kind}": content for name, kinds in pictures.items() for kind, content in kinds.items()}
@@ -133,14 +134,16 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
     return run_dir / REPORT
 
 
-def _read_disclosure(run_dir: Path) -> list[str]:
-    """Describe the disclosure level of a run's job, unless its job file is missing or invalid."""
-    from fedcore.reporting.disclosure import describe_disclosure
+def _read_disclosure(run_dir: Path, epsilon: float | None) -> list[str]:
+    """Describe the disclosure level and protections of a run's job, unless its job file is missing or invalid."""
+    from fedcore.reporting.disclosure import describe_disclosure, list_protections
     from fedcore.spec.loading import InvalidJobError, load_job
     from fedcore.tasks.errors import InvalidParameterError
 
     with suppress(InvalidJobError, InvalidParameterError):
-        return describe_disclosure(load_job(run_dir / JOB).spec)
+        spec = load_job(run_dir / JOB).spec
+        applied = [f"{name.capitalize()}: {text}." for name, text in list_protections(spec, epsilon).items() if name != "disclosure level"]
+        return [*describe_disclosure(spec), " ".join(applied)]
     return []
 
 

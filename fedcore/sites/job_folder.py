@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 import os
 import shutil
@@ -11,8 +13,12 @@ from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore._util.files.sync import sync_directory, sync_file
+from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
+from fedcore.metrics.pooling import ClientMetrics
+from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.messages import UpdateReport
 from fedcore.protocol.run_files import MODEL, RESULTS
+from fedcore.reporting.intervals import name_method
 from fedcore.reporting.run_directory import write_json
 from fedcore.shipping.archive import unpack
 from fedcore.sites.gate.audit import read_audit
@@ -24,6 +30,8 @@ if TYPE_CHECKING:
     from fedcore.sites.records import JobRecord
 
 REPORT, RECEIPT = "report.json", "receipt.html"
+VALIDATION = "validation.csv"
+"""A validation site's own result."""
 EARLIER = "earlier"
 """Has a numbered folder with the model, the results and the report from before each continuation."""
 
@@ -44,7 +52,7 @@ def reopen_folder(folder: Path) -> None:
         return
     target = next(path for path in (folder / EARLIER / str(number) for number in count(1)) if not (path / REPORT).exists())
     target.mkdir(parents=True, exist_ok=True)
-    for name in MODEL, RESULTS, REPORT:
+    for name in MODEL, RESULTS, VALIDATION, REPORT:
         with suppress(FileNotFoundError):
             (folder / name).rename(target / name)
 
@@ -98,5 +106,18 @@ def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restart
         "updates": [{name: value for name, value in line.items() if name not in {"event", "job", "id"}} for line in updates],
     }
     folder.mkdir(mode=0o700, exist_ok=True)
+    if offer.evaluate_only and (sent := [line["report"] for line in updates if line.get("report", {}).get("metrics")]):
+        with suppress(ValueError):  # workers write the audit log
+            write_atomically(folder / VALIDATION, _format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})), 0o600)
     write_json(folder / REPORT, report)
     return failure
+
+
+def _format_validation(report: UpdateReport) -> str:
+    """Return the metrics of an evaluation and their 95% confidence intervals as CSV."""
+    writer = csv.writer(text := io.StringIO(), lineterminator="\n")
+    writer.writerow(["metric", "value", "ci_low", "ci_high", "interval", "samples"])
+    for name, interval in ClientMetrics.of_evaluation(report).find_intervals(report.metrics).items():
+        limits = (interval.low, interval.high) if isinstance(interval, ConfidenceInterval) else ("", "")
+        writer.writerow([name, report.metrics[name], *limits, name_method(interval), report.eval_samples])
+    return text.getvalue()

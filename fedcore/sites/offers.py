@@ -194,11 +194,11 @@ class Offer(_Message):
     """All other terms that the site's workers will be given; see `list_settings`."""
     initial_weights: str | None = Field(None, max_length=64)
     """SHA-256 of the start file. Empty if the job has a start file but does not pin it."""
-    replicas: int = Field(1, ge=1, le=MAX_WORKERS)
+    replicas: int = Field(1, ge=0, le=MAX_WORKERS)
     """Number of workers that train. A task may select its share of the data by it."""
     per_round: int | None = None
     """``quorum.workersPerRound``."""
-    rounds: int = Field(ge=1, lt=2**31)
+    rounds: int = Field(ge=0, lt=2**31)
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     algorithm: str = Field(max_length=64)
@@ -265,7 +265,7 @@ class Offer(_Message):
     def of(cls, spec: Spec, site: Site | None, **more: Any) -> Self:
         """Return the offer of a job to a site. ``more`` holds the fields that are not in the job's spec."""
         evaluators = range(spec.workers.trainers, spec.workers.replicas)
-        trains, study, main = site is None or min(site.slots) not in evaluators, spec.study or Study(), spec.evaluation.metric
+        trains, study, main = (0 if site is None else min(site.slots)) not in evaluators, spec.study or Study(), spec.evaluation.metric
         own_name = main.removeprefix("test_") if main and evaluators else main
         noisy = [one.name for one in spec.privacy_plan.metrics] if spec.privacy_plan else []
         return cls(

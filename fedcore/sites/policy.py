@@ -76,7 +76,7 @@ class WorkLimits(Model):
     """Maximum number of epochs per round."""
     min_epochs: float = Field(0.0, ge=0)
     """Minimum number of epochs per round. With secure aggregation, ``fedcore site run`` raises it to what was approved."""
-    rounds: int = Field(ge=1)
+    rounds: int = Field(ge=0)
     """Maximum number of rounds."""
 
 
@@ -147,7 +147,7 @@ class ApprovedTerms(Model):
     privacy: PrivacyPlan | None = None
     slots: int = Field(ge=1)
     """Number of the site's workers, which share the privacy budget."""
-    replicas: int = Field(ge=1)
+    replicas: int = Field(ge=0)
     settings: dict[str, str]
     from_hub: bool = False
     """Whether ``codeSha256`` is the digest of an archive, which ``fedcore unpack`` verifies before each start of a worker."""
@@ -474,6 +474,7 @@ class SitePolicy(Model):
             disclosure = find_disclosure(rule.entrypoint, job.parameters, methods, job.disclosure, private=trains and plan is not None)
         except InvalidParameterError as error:
             raise ValueError("; ".join([*problems, str(error)])) from None
+        disclosure = replace(disclosure, has_metrics=disclosure.has_metrics or not trains)
         problems += [f"dataset {name}: {problem}" for problem in disclosure.violations(dataset.rules)]
         if dataset.privacy is not None and plan is not None and plan.unit != dataset.privacy.unit:
             problems.append(f"it protects each {plan.unit}, but the privacy budget is for each {dataset.privacy.unit}")

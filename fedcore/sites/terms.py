@@ -21,7 +21,7 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None,
 
     With ``decided``, the policy already includes what the steward has chosen to share.
     """
-    evaluates, evaluations = offer.evaluate_only, f"up to {offer.rounds + 1} evaluations"
+    evaluates, evaluations = offer.evaluate_only, f"up to {offer.rounds + 1} evaluations" if offer.rounds else "one model"
     lines = {
         "sites": None if offer.cohort else ", ".join(offer.sites),
         "parameters": ", ".join(f"{name}={'; '.join(value.splitlines())}" for name, value in offer.parameters.items()) or "none",

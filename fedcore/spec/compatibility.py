@@ -117,7 +117,8 @@ def _cel(model: type[BaseModel], option: Option) -> str:
         tests.append(f"size({field}) > 0")
     elif info.default is not None:
         tests.append(f"{field} != {_literal(info.default)}")
-    return " && ".join(tests)
+    is_used = " && ".join(tests)
+    return f"(has(self.task.analysis) || {is_used})" if option.path in {"strategy", "strategy.methods"} else is_used
 
 
 def _literal(value: object) -> str:

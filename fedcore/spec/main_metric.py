@@ -15,7 +15,7 @@ TRAIN_PREFIX = "train_"
 """Prefix of the metrics from training, in tables and plots."""
 _MODES: dict[str, Mode] = {
     **dict.fromkeys(("accuracy", "roc_auc", "auc", "average_precision", "f1", "dice", "r2", "precision", "recall"), "max"),
-    **dict.fromkeys(("perplexity", "rmse", "loss", "calibration"), "min"),
+    **dict.fromkeys(("perplexity", "rmse", "loss", "brier_score", "calibration"), "min"),
 }
 MODES = _MODES | {TEST_PREFIX + name: mode for name, mode in _MODES.items()}
 """The metrics whose direction is known, in the order in which they become the default main metric."""

@@ -14,9 +14,10 @@ import re
 import shlex
 from collections import Counter
 from itertools import combinations
+from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_serializer, model_validator
 from pydantic.alias_generators import to_camel
 from pydantic_core import PydanticCustomError
 
@@ -40,6 +41,7 @@ from fedcore.protocol.messages import (
     SecureAggregationTerms,
 )
 from fedcore.protocol.strategy import StepOrder
+from fedcore.spec.analyses import BUILT_IN_ANALYSES, AnalysisName
 from fedcore.spec.compatibility import SECURE_CEL, cel_rules, options_of, refused_requests, value_of
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
@@ -94,7 +96,7 @@ _OPEN_OBJECT = {"type": "object", "additionalProperties": True, "description": "
 _IDENTIFIERS = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 _SCRIPT_PATH = r"^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$"
 MAX_PARAMETER_CHARS = 4096
-_ENTRYPOINT_OR_SCRIPT = "set exactly one of entrypoint and script"
+_ENTRYPOINT_OR_SCRIPT = "set exactly one of entrypoint, script and analysis"
 _CHECKSUM_NEEDS_FILE = "initialWeightsSha256 needs initialWeights"
 _SCRIPT_HAS_ARGS = "a script takes no parameters; use script.args"
 _JOB_NAME = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
@@ -199,7 +201,7 @@ class TaskSpec(Model):
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            rule("has(self.entrypoint) != has(self.script)", _ENTRYPOINT_OR_SCRIPT),
+            rule("[has(self.entrypoint), has(self.script), has(self.analysis)].exists_one(given, given)", _ENTRYPOINT_OR_SCRIPT),
             rule("!has(self.script) || !has(self.parameters) || size(self.parameters) == 0", _SCRIPT_HAS_ARGS),
             rule("!has(self.initialWeightsSha256) || has(self.initialWeights)", _CHECKSUM_NEEDS_FILE),
         )
@@ -215,6 +217,8 @@ class TaskSpec(Model):
     """Function that creates the task, as ``module:function``. The module must be importable in the worker's image."""
     script: ScriptSpec | None = None
     """Script to run instead of an entrypoint."""
+    analysis: AnalysisName | None = None
+    """Built-in analysis of tables to run instead. It brings its own strategy and number of rounds."""
     parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field({}, max_length=64)
     """Strings that are passed to the task, for example its learning rate."""
     initial_weights: str | None = Field(None, min_length=1, max_length=512)
@@ -237,6 +241,8 @@ class TaskSpec(Model):
     @property
     def worker_entrypoint(self) -> str:
         """What workers run and sites approve: the entrypoint, or the path of the script."""
+        if self.analysis is not None:
+            return BUILT_IN_ANALYSES[self.analysis].task
         return self.entrypoint or "" if self.script is None else self.script.path
 
     @property
@@ -250,8 +256,8 @@ class TaskSpec(Model):
 
     @model_validator(mode="after")
     def _has_code(self) -> Self:
-        if (self.entrypoint is None) == (self.script is None):
-            raise broken(("entrypoint", _ENTRYPOINT_OR_SCRIPT if self.script else f"missing; {_ENTRYPOINT_OR_SCRIPT}"))
+        if (given := sum(one is not None for one in (self.entrypoint, self.script, self.analysis))) != 1:
+            raise broken(("entrypoint", _ENTRYPOINT_OR_SCRIPT if given else f"missing; {_ENTRYPOINT_OR_SCRIPT}"))
         if self.script is not None and self.parameters:
             raise broken(("parameters", _SCRIPT_HAS_ARGS))
         if self.initial_weights_sha256 and not self.initial_weights:
@@ -262,10 +268,11 @@ class TaskSpec(Model):
 class StrategySpec(Model):
     """Your own server-side algorithm, which decides what the workers do in each round and what becomes of their replies."""
 
-    entrypoint: Annotated[
-        str, Field(max_length=256, json_schema_extra={"pattern": f"^{_IDENTIFIERS}:{_IDENTIFIERS}$"}), AfterValidator(_entrypoint)
-    ]
-    """Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image."""
+    entrypoint: Annotated[str, AfterValidator(_entrypoint)] = Field(
+        "", max_length=256, json_schema_extra=_DEPENDS | {"pattern": f"^{_IDENTIFIERS}:{_IDENTIFIERS}$"}
+    )
+    """Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image.
+    If unset, that of ``task.analysis``."""
     parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field({}, max_length=64)
     """Strings that are passed to the strategy. Sites do not see them."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern="^[A-Za-z][A-Za-z0-9_]*$")], ...] = Field(
@@ -411,7 +418,7 @@ class Workers(Model):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule("!(has(self.stateClaimName) && has(self.stateClaimTemplate))", "set stateClaimName or stateClaimTemplate, not both"),
-            rule("self.evaluators < self.replicas", "evaluators must be less than replicas, which includes them"),
+            rule("self.evaluators <= self.replicas", "evaluators must not be greater than replicas, which includes them"),
         )
     )
 
@@ -419,7 +426,8 @@ class Workers(Model):
     """Number of workers. Can be changed while the job runs. With ``fedcore run --simulate`` up to 100000."""
     evaluators: int = Field(0, ge=0, le=100)
     """Number of workers that evaluate without training, for a central test set or an external validation site. They have the highest
-    indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``.
+    indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``. If all workers are
+    evaluators, the job only evaluates ``task.initialWeights``.
     """
     image: Image | None = None
     """Container image of the workers. If unset, that of the job's profile applies."""
@@ -496,9 +504,9 @@ class Workers(Model):
         return site.name if len(site.slots) == 1 else f"{site.name} (worker-{index})"
 
     @model_validator(mode="after")
-    def _someone_trains(self) -> Self:
-        if self.trainers < 1:
-            raise broken(("evaluators", f"{self.evaluators} leaves no worker to train, because replicas ({self.replicas}) includes them"))
+    def _roles_fit(self) -> Self:
+        if self.trainers < 0:
+            raise broken(("evaluators", f"{self.evaluators} is above replicas ({self.replicas}), which includes them"))
         evaluators = range(self.trainers, self.replicas)
         for site in self.sites:
             if min(site.slots) < self.trainers and not site.slots.isdisjoint(evaluators):
@@ -949,6 +957,13 @@ def _unchanged(path: str) -> str:
 
 _MODE = "self.security.secureAggregation.mode"
 _TRAINERS = "self.workers.replicas - self.workers.evaluators"
+_ONLY_EVALUATES = "self.workers.evaluators == self.workers.replicas"
+_EVALUATION_JOB = "a job in which all workers are evaluators"
+_FOR_TRAINING = (
+    *("rounds", "strategy", "simulation", "privacy", "workload", "aggregation", "transport", "evaluation"),
+    *(f"quorum.{name}" for name in ("percent", "min_workers", "grace_seconds", "workers_per_round", "late_rounds")),
+)
+_MAX_ROUNDS = 100_000
 _UNMASKED = f"!{SECURE_CEL}"
 _ONLY_SECURE = "transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation"
 _OR_OFF = ', or set security.secureAggregation.mode to "off", which lets the coordinator see each update'
@@ -965,7 +980,19 @@ class Spec(Model):
     model_config = ConfigDict(
         json_schema_extra=_with_conflicts(
             rule(
-                f"self.quorum.minWorkers <= {_TRAINERS}",
+                f"{_ONLY_EVALUATES} || has(self.rounds) || has(self.task.analysis)",
+                "rounds is required, except for a built-in analysis",
+            ),
+            rule(
+                f"!({_ONLY_EVALUATES}) || has(self.task.initialWeights) && !has(self.rounds)",
+                f"{_EVALUATION_JOB} needs task.initialWeights, and has no rounds",
+            ),
+            rule(
+                "!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)",
+                "a strategy needs an entrypoint",
+            ),
+            rule(
+                f"self.quorum.minWorkers == 1 || self.quorum.minWorkers <= {_TRAINERS}",
                 "quorum.minWorkers must not be greater than workers.replicas, without the evaluators",
             ),
             rule(
@@ -973,7 +1000,7 @@ class Spec(Model):
                 f"evaluation.baselines allows at most {_MAX_BASELINE_CLIENTS} simulated clients",
             ),
             rule(
-                f"has({_MODE}) || !(size(self.workers.sites) in [1, 2])",
+                f"has({_MODE}) || {_ONLY_EVALUATES} || !(size(self.workers.sites) in [1, 2])",
                 'with fewer than 3 sites, set security.secureAggregation.mode: "off"',
             ),
             rule(
@@ -997,8 +1024,11 @@ class Spec(Model):
     """What the sites' data stewards are told about the job. It can change at any time; each site then has to approve the job again."""
     project: ProjectSpec | None = None
     """A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it."""
-    rounds: int = Field(ge=1, le=100_000, json_schema_extra=rules(rule("self >= oldSelf", "rounds can only be increased")))
-    """Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it."""
+    rounds: int = Field(
+        0, ge=1, le=_MAX_ROUNDS, json_schema_extra=_DEPENDS | rules(rule("self >= oldSelf", "rounds can only be increased"))
+    )
+    """Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
+    If unset, the limit of ``task.analysis``, or none in a job that only evaluates. Other jobs must set it."""
     workers: Workers
     """Number and pods of the workers."""
     profile: Annotated[str, Field(min_length=1, max_length=63)] | None = None
@@ -1067,6 +1097,54 @@ class Spec(Model):
         """The compression of deltas between global models, if any."""
         return None if self.transport.download == "weights" else self.transport.download
 
+    @property
+    def only_evaluates(self) -> bool:
+        """Whether the job evaluates a model without training it."""
+        return not self.workers.trainers
+
+    @property
+    def needed_workers(self) -> tuple[int, int]:
+        """How many workers the job needs, and among how many of the lowest indexes. A job that only evaluates needs all."""
+        workers = self.workers
+        return (workers.replicas, workers.replicas) if self.only_evaluates else (required(self.quorum, workers.trainers), workers.trainers)
+
+    @model_serializer(mode="wrap")
+    def _omit_zero_rounds(self, serialize: Callable[[Self], dict[str, Any]]) -> dict[str, Any]:
+        return {name: value for name, value in serialize(self).items() if name != "rounds" or value}
+
+    @model_validator(mode="after")
+    def _evaluation_job_fits(self) -> Self:
+        if not self.only_evaluates:
+            return self
+        if self.task.initial_weights is None:
+            raise broken(
+                ("workers.evaluators", f"{_EVALUATION_JOB} needs task.initialWeights; to train, raise replicas, which includes them")
+            )
+        plain = self.model_construct(task=self.task, workers=self.workers)
+        unused = [".".join(map(to_camel, path.split("."))) for path in _FOR_TRAINING if attrgetter(path)(self) != attrgetter(path)(plain)]
+        unused += ["security.secureAggregation"] if self.security.secure_aggregation.mode == "required" else []
+        if unused:
+            raise broken(*((path, f"has no effect in {_EVALUATION_JOB}; remove it") for path in unused))
+        return self
+
+    @model_validator(mode="after")
+    def _expand_analysis(self) -> Self:
+        """Fill in the strategy and the rounds of a built-in analysis, and require them of other jobs."""
+        if self.only_evaluates:
+            return self
+        if self.task.analysis is None:
+            if not self.rounds:
+                raise broken(("rounds", f"missing; allowed: a whole number from 1 to {_MAX_ROUNDS}"))
+            if self.strategy is not None and not self.strategy.entrypoint:
+                raise broken(("strategy.entrypoint", "missing; name the strategy as module:class"))
+            return self
+        analysis, given = BUILT_IN_ANALYSES[self.task.analysis], self.strategy or StrategySpec()
+        if given.entrypoint not in {"", analysis.strategy} or given.methods not in {StrategySpec().methods, analysis.methods}:
+            raise broken(("strategy", "task.analysis brings its own strategy; remove entrypoint and methods"))
+        strategy = given.model_copy(update={"entrypoint": analysis.strategy, "methods": analysis.methods})
+        rounds = self.rounds or min(analysis.rounds(self.task.parameters, given.parameters), _MAX_ROUNDS)
+        return self.model_copy(update={"strategy": strategy, "rounds": rounds})
+
     @model_validator(mode="after")
     def _mask_for_sites(self) -> Self:
         """Default to secure aggregation with sites, and to the encoding, workload and quorum that it needs.
@@ -1075,7 +1153,7 @@ class Spec(Model):
         """
         secure, sites = self.security.secure_aggregation, self.workers.sites
         defaults: dict[str, Model] = {}
-        if secure.mode is None and sites:
+        if secure.mode is None and sites and not self.only_evaluates:
             if len(sites) < 3:
                 raise broken(("workers.sites", f"fewer than 3 sites cannot hide each other's updates; add sites{_OR_OFF}"))
             secure = secure.model_copy(update={"mode": "required"})
@@ -1205,7 +1283,7 @@ class Spec(Model):
     @property
     def planned_epochs(self) -> float | None:
         """For a script: the number of epochs that a worker trains in the whole job if it is never late."""
-        return None if self.task.script is None else self.rounds * self.workload.longest
+        return None if self.task.script is None else max(self.rounds, 1) * self.workload.longest
 
     @property
     def step_order(self) -> StepOrder:
@@ -1248,6 +1326,8 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:
+        if self.only_evaluates:
+            return self
         replicas, quorum, algorithm = self.workers.trainers, self.quorum, self.aggregation.algorithm
         if quorum.min_workers > replicas:
             limit = f"the {replicas} workers that train" if self.workers.evaluators else f"workers.replicas ({replicas})"
@@ -1326,7 +1406,8 @@ class FederatedJob(Model):
             ),
             _root_rule(
                 "spec.workers.replicas",
-                f"{_NOT_STARTED} || !has(self.spec.strategy) || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
+                f"{_NOT_STARTED} || !(has(self.spec.strategy) || has(self.spec.task.analysis))"
+                " || self.spec.workers.replicas == oldSelf.spec.workers.replicas",
                 "workers.replicas is immutable once a job with a strategy has started",
             ),
             _root_rule(

@@ -6,7 +6,8 @@
 `delimited`    splits a text file into columns of strings
 `columns`      converts strings to numbers and dates
 `categories`   names a category identically, however it is stored
-`schema`       encodes a table as numbers, in the same way at every site
+`encoding`     turns a table into the features of trees or a network
+`schema`       pools the sites' statistics, from which every site gets the same encoding
 `statistics`   summarizes a table for a statistics job
 ============== =================================================================================================
 """

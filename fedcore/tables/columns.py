@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import polars as pl
 
-from fedcore.tables.categories import as_categories
+from fedcore.tables.categories import as_text
 from fedcore.tables.table_format import DEFAULT_MISSING, find_format_file
 from fedcore.tasks.errors import TableError
 
@@ -97,11 +97,11 @@ def _without(column: pl.Series, is_missing: pl.Series) -> pl.Series:
 def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_decimal: bool) -> pl.Series:
     name = column.name
     if name in declared.text:
-        return column if column.dtype == pl.String else as_categories(column)
+        return column if column.dtype == pl.String else as_text(column)
     if name in declared.dates and not column.dtype.is_temporal():
-        return _to_dates(as_categories(column), declared.dates[name], declared)
+        return _to_dates(as_text(column), declared.dates[name], declared)
     if name in declared.numbers and not column.dtype.is_numeric():
-        return _to_numbers(as_categories(column), declared, point_is_decimal=point_is_decimal)
+        return _to_numbers(as_text(column), declared, point_is_decimal=point_is_decimal)
     if column.dtype != pl.String:
         return column
     values = column.drop_nulls()

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 from pydantic import BaseModel, ConfigDict
 
-from fedcore.tables import as_categories, stored_name
+from fedcore.tables.encoding import TableEncoding, check_treatments, select_columns
 from fedcore.tables.statistics.bounds import Bounds, with_bounds
-from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
     import polars as pl
     from numpy.typing import NDArray
 
+    from fedcore.tables.categories import Treatment
     from fedcore.tables.statistics.summary import ColumnSummary, Summary
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
@@ -163,13 +163,16 @@ class Schema(BaseModel):
         ValueError
             ``outcome`` is not in the schema.
         """
-        return [
-            label
-            for name, column in self._inputs(outcome).items()
-            for label in ([f"{name}={category}" for category in column.categories if category] if column.kind == "category" else [name])
-        ]
+        return schema_encoding(self, outcome).one_hot_names()
 
-    def encode(self, table: pl.DataFrame, outcome: str | Sequence[str] | None = None) -> NDArray[np.float32]:
+    def encode(
+        self,
+        table: pl.DataFrame,
+        outcome: str | Sequence[str] | None = None,
+        *,
+        unknown_categories: Treatment = "error",
+        absent_columns: Treatment = "error",
+    ) -> NDArray[np.float32]:
         """Encode a table without its outcome as numbers, in the same way at every site.
 
         Numbers and dates are standardized with the pooled mean and standard deviation, and missing and infinite values become 0.
@@ -178,10 +181,15 @@ class Schema(BaseModel):
         Parameters
         ----------
         table : polars.DataFrame
-            A site's rows, as from `read_table`. A column that it lacks is treated as missing in every row.
+            A site's rows, as from `read_table`.
         outcome : str or sequence of str, optional
             Columns to leave out, in addition to the schema's own ``outcome``. If neither names any, a warning says so; pass ``()`` for
             a model without an outcome.
+        unknown_categories : {"error", "missing"}, default "error"
+            Whether a category that the schema does not list is refused, or treated as a missing value. The schema does not list
+            categories that were too rare to reveal.
+        absent_columns : {"error", "missing"}, default "error"
+            Whether a table that lacks a column is refused, or the column is treated as missing in every row.
 
         Returns
         -------
@@ -191,32 +199,30 @@ class Schema(BaseModel):
         Raises
         ------
         ValueError
-            ``outcome`` is not in the schema, or a column of the table is not of the kind that the schema says.
+            ``outcome`` is not in the schema.
+        TableError
+            A column is absent, is not of the kind that the schema says, or has an unknown category.
         """
-        import polars as pl
+        check_treatments(unknown_categories, absent_columns)
+        encoding = schema_encoding(self, outcome)
+        return encoding.one_hot(table.with_columns(select_columns(table, encoding.features, absent_columns)), unknown_categories)
 
-        features: list[NDArray[np.float32]] = []
-        for name, column in self._inputs(outcome).items():
-            values = table[name] if name in table.columns else pl.repeat(None, table.height, dtype=pl.Float64, eager=True)
-            if column.kind == "category":
-                texts = as_categories(values)
-                names = [stored_name(category, values.dtype) for category in column.categories if category]
-                features += [(texts == one).fill_null(value=False).to_numpy() for one in names]
-            else:
-                if values.count() and not (values.dtype.is_temporal() if column.kind == "date" else values.dtype.is_numeric()):
-                    raise TableError(f"{name} must be a {column.kind}", f'column "{name}" is not a {column.kind}; see docs/tables.md')
-                numbers = (values.dt.epoch("s") if values.dtype.is_temporal() else values).cast(pl.Float64)
-                scaled = ((numbers - (column.mean or 0)) / (column.std or 1)).cast(pl.Float32).to_numpy()
-                features.append(np.nan_to_num(scaled, posinf=0, neginf=0))
-        return np.column_stack(features).astype(np.float32) if features else np.empty((table.height, 0), np.float32)
 
-    def _inputs(self, outcome: str | Sequence[str] | None) -> dict[str, Column]:
-        if outcome is None and self.outcome is None:
-            advice = "pass outcome=NAME, or outcome=() if there is none, or write the schema with fedcore stats --outcome NAME"
-            warnings.warn(f"the schema names no outcome, so every column becomes a feature; {advice}", stacklevel=3)
-        excluded = [*(self.outcome or ()), *([outcome] if isinstance(outcome, str) else outcome or ())]
-        _check_outcome(excluded, self.columns)
-        return {name: column for name, column in self.columns.items() if column.kind in _ENCODED and name not in excluded}
+def schema_encoding(schema: Schema, outcome: str | Sequence[str] | None) -> TableEncoding:
+    """Return the encoding of a schema's columns. The outcome has its categories or its scale there, but is no feature."""
+    if outcome is None and schema.outcome is None:
+        advice = "pass outcome=NAME, or outcome=() if there is none, or write the schema with fedcore stats --outcome NAME"
+        warnings.warn(f"the schema names no outcome, so every column becomes a feature; {advice}", stacklevel=3)
+    excluded = [*(schema.outcome or ()), *([outcome] if isinstance(outcome, str) else outcome or ())]
+    _check_outcome(excluded, schema.columns)
+    categories = {name: shown for name, column in schema.columns.items() if (shown := tuple(filter(None, column.categories)))}
+    scales = {name: (column.mean or 0, column.std or 1) for name, column in schema.columns.items() if column.kind in {"number", "date"}}
+    return TableEncoding(
+        features=tuple(name for name in schema.columns if (name in categories or name in scales) and name not in excluded),
+        categories=categories,
+        scales=scales,
+        dates=tuple(name for name in scales if schema.columns[name].kind == "date"),
+    )
 
 
 def _check_outcome(outcome: Sequence[str], columns: Collection[str]) -> None:

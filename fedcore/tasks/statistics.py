@@ -1,4 +1,4 @@
-"""Federated statistics of the sites' tables, computed before any model exists: ``task.entrypoint: fedcore.tasks.statistics:task``.
+"""Federated statistics of the sites' tables, computed before any model exists: ``task.analysis: statistics``.
 
 `fedcore.tables.statistics` computes a site's summary. The job's strategy is `fedcore.models.statistics.PooledStatistics`.
 
@@ -11,7 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.tables import read_table
-from fedcore.tables.statistics.question import read_question
+from fedcore.tables.statistics.grouping import find_members, summarize_groups
+from fedcore.tables.statistics.question import read_grouping, read_question
 from fedcore.tables.statistics.releases import Release, ReleaseLog
 from fedcore.tables.statistics.summary import summarize
 from fedcore.tables.statistics.sums import to_sums
@@ -41,8 +42,15 @@ class Statistics:
         releases, table = ReleaseLog.of(rules), read_table(context.data_dir)
         if not set(rules.columns or question) & set(table.columns):
             raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must have the column names")
-        self._question, self._summary = question, summarize(table, rules.person, rules.min_count, question)
-        releases.wait_for(Release.of(context.data_dir, table, rules, question, self._summary), context.log)
+        if (grouping := read_grouping(context.parameters)) is None:
+            summary = summarize(table, rules.person, rules.min_count, question)
+            release = Release.of(context.data_dir, table, rules, question, summary)
+        else:
+            members = find_members(table, grouping, rules.person, rules.min_count)
+            summary = summarize_groups(table, members, rules.person, rules.min_count, question)
+            release = Release.of_groups(context.data_dir, table, rules, question, summary, members=members)
+        self._question, self._summary = question, summary
+        releases.wait_for(release, context.log)
 
     def samples(self) -> int:
         """Return the number of people, or 1 if there are too few to reveal it."""
@@ -56,7 +64,8 @@ class Statistics:
 
 
 def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
-    return Disclosure("aggregate", tuple(read_question(parameters)), needs_masks=True, has_metrics=False)
+    by = [grouping.column] if (grouping := read_grouping(parameters)) else []
+    return Disclosure("aggregate", (*read_question(parameters), *by), needs_masks=True, has_metrics=False)
 
 
 @discloses(_disclosure)

@@ -413,6 +413,8 @@ class Evaluated:
         construction, this dict holds each statistic's value on this site's data.
     statistics : dict of str to Statistic
         The statistics among the given metrics.
+    independent : bool, default True
+        Pass False if several samples belong to one person. The metrics then get no confidence intervals, which would be too narrow.
 
     Examples
     --------
@@ -425,6 +427,7 @@ class Evaluated:
     samples: int
     metrics: dict[str, Any] = field(default_factory=dict)
     statistics: dict[str, Statistic] = field(default_factory=dict, repr=False)
+    independent: bool = field(default=True, repr=False)
 
     def __post_init__(self) -> None:
         given = {name: value for name, value in self.metrics.items() if isinstance(value, Statistic)}

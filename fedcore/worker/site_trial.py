@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.task_runner import TaskRunner
+    from fedcore.tables.statistics.summary import Summary
 
 _MAX_PROBLEM_CHARS = 1000
 _ASK_ORGANIZER = "Check that the data is as agreed. If it is, send this error to the organizer, without any values that it quotes."
@@ -134,6 +135,8 @@ class _SiteTrial:
         self._outcome.releases = tuple(one.id for one in releases)
         table = None
         for release in releases:
+            groups = {} if release.summary is None else release.summary.by
+            self._check_groups(groups)
             for name, column in release.summary.columns.items() if release.summary is not None else ():
                 if column.absent:
                     self._outcome.warnings += (self._lacks_column(name, " The statistics of this column will leave out this site."),)
@@ -142,7 +145,7 @@ class _SiteTrial:
                     self._warn(
                         f"This site will send no statistics of the column {name}: {why}.", "If that is a mistake, correct the export."
                     )
-                elif column.categories.get(OTHERS) and self._path is not None:
+                elif column.categories.get(OTHERS) and not groups and self._path is not None:
                     table = read_table(self._path) if table is None else table
                     self._warn(*explain_others(table, name, tuple(release.question[name]), self._rules.person, self._rules.min_count))
             if release.id in {one.id for one in earlier}:
@@ -154,6 +157,14 @@ class _SiteTrial:
             elif release.summary is not None and (titles := [one.title for one in earlier if one.summary is not None]):
                 problem = f"This dataset has already released {'; '.join(titles)}. The organizer can compare those with the new ones."
                 self._warn(problem, "Approve only if the study needs both.")
+
+    def _check_groups(self, groups: dict[str, Summary]) -> None:
+        remedy = "Check that the export uses the agreed codes. If it does, there is nothing to do: the results will show the gap."
+        for label, part in groups.items():
+            if not part.rows:
+                self._warn(f"The group {label} will leave out this site: it, or all others, have too few people here.", remedy)
+            elif names := [name for name, column in part.columns.items() if column.suppressed or OTHERS in column.categories]:
+                self._warn(f"In the group {label}, rare or unlisted values will hide some or all of {', '.join(names)}.", remedy)
 
     def _warn(self, problem: str, remedy: str) -> None:
         self._outcome.warnings += (Finding(problem=problem, remedy=remedy),)

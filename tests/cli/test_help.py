@@ -34,7 +34,7 @@ def test_options_show_no_python_types(app):
 @pytest.mark.parametrize(
     ("app", "words", "titles"),
     [
-        pytest.param(fedcore, (), ["Train", "Inspect", "Several organizations", "Advanced"], id="fedcore"),
+        pytest.param(fedcore, (), ["Train", "Inspect", "Use a model", "Several organizations", "Advanced"], id="fedcore"),
         pytest.param(fedcore, ("hub",), ["Set up a hub", "Sites", "Jobs"], id="fedcore hub"),
         pytest.param(fedcore, ("site",), ["Set up a site", "Decide without the console", "Advanced"], id="fedcore site"),
         pytest.param(fedjob, (), ["Train", "Inspect", "Several organizations"], id="fedjob"),

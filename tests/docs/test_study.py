@@ -1,17 +1,21 @@
 """Follow docs/sites.md word for word: three sites, TLS, secure aggregation, and approvals in Chromium.
 
 With ``HEART=FOLDER``, the sites are Cleveland, Hungary and Long Beach of the UCI heart disease data, as for ``python -m bench heart``.
+Switzerland then validates the models. With ``APPROVE_AFTER=SECONDS``, its steward keeps the first job waiting for that long.
 """
 
 import json
 import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tests.docs.study import SITES, TutorialStudy, commands
+from support.coordinator import FEDCORE
+from tests.docs.study import SITES, VALIDATOR, TutorialStudy, commands
 from tests.e2e.figures import record_figure
 
 JOBS = ("statistics", "regression", "network")
@@ -21,16 +25,16 @@ NUMBERS = ["age", "trestbps", "chol", "thalach", "oldpeak"]
 def test_the_setup_takes_at_most_three_commands_for_each_party_and_a_job_takes_one():
     steps = ("The organizer invites", "The organizer starts", "Each site", "The organizer asks", "Tables in other formats")
     assert [len(commands(step)) for step in steps] == [1, 1, 3, len(JOBS), 1]
-    assert len(commands("")) == 9
+    assert len(commands("")) == 12
     assert not any(re.search("[;&|`$]", line) for line in commands(""))
 
 
-def pooled_rows(study):
+def pooled_rows(study, sites=SITES):
     import pandas as pd
 
     names = re.search(r"columns=\[(.*?)\]", *commands("Tables in other formats"))[1].split(", ")
     raw = {"names": names, "sep": "[, ]+", "engine": "python", "na_values": ["?", -9]} if study.heart else {}
-    rows = pd.concat([pd.read_csv(study.table(site), **raw) for site in SITES], ignore_index=True)
+    rows = pd.concat([pd.read_csv(study.table(site), **raw) for site in sites], ignore_index=True)
     return rows.assign(chol=rows.chol.where(rows.chol > 0), painless=(rows.cp == 4).astype(int), ill=(rows.num > 0).astype(int))
 
 
@@ -45,6 +49,24 @@ def results(study, kind, name):
 
     folders = [run_directory(study, kind), *(study.job_folder(site, kind) for site in SITES)]
     return [pd.read_csv(folder / "results" / name, index_col=0) for folder in folders]
+
+
+def check_validation(study, kind):
+    """Compare the AUC that the organizer and the fourth hospital have with that of the exported model on the hospital's file."""
+    import pandas as pd
+    from sklearn.metrics import roc_auc_score
+
+    exported, file = study.folder / f"exported-{kind}", study.folder / f"{kind}.csv"
+    subprocess.run([FEDCORE, "export", run_directory(study, kind), "-o", exported], check=True)
+    subprocess.run([sys.executable, exported / "predict.py", study.table(VALIDATOR), "-o", file], check=True)
+    rows = pd.read_csv(file, skip_blank_lines=False).assign(ill=pooled_rows(study, [VALIDATOR]).ill).dropna(subset="probability")
+    summary = json.loads((run_directory(study, f"{kind}-validation") / "summary.json").read_text())
+    own = pd.read_csv(study.job_folder(VALIDATOR, f"{kind}-validation") / "validation.csv", index_col=0).loc["roc_auc"]
+    assert (own.value, own.samples) == (pytest.approx(summary["metrics"]["test_roc_auc"]), len(rows))
+    assert own.ci_low < own.value < own.ci_high
+    error = abs(own.value - roc_auc_score(rows.ill, rows.probability))
+    assert error <= 0.001  # what docs/evaluation.md states for fine bins
+    record_figure(f"{kind}: the AUC of {own.value:.4f} on {len(rows)} rows differs from the exported model's by", error * 1e6, "millionths")
 
 
 @pytest.mark.long
@@ -70,6 +92,13 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
                 assert study.tab.printed_pages() == 1
             assert study.tab.problems() == []
             assert f"heart-{kind}" in study.tab.follow("Open the full report")
+        for kind, delay in ("regression", float(os.environ.get("APPROVE_AFTER", "0"))), ("network", 0):
+            evaluating = study.evaluate(kind)
+            with pytest.raises(subprocess.TimeoutExpired):
+                evaluating.wait(delay)
+            study.complete(f"{kind}-validation", evaluating, [VALIDATOR])
+            assert "Result on your records" in study.open_receipt(VALIDATOR, f"{kind}-validation")
+            check_validation(study, kind)
 
     assert len({re.search(r"Fingerprint\s+(.*)", text)[1] for text in requests["statistics"].values()}) == 1
     assert not any("Fingerprint" in text for kind in JOBS[1:] for text in requests[kind].values())

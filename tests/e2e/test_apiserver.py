@@ -100,7 +100,7 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param({"rounds": "5"}, "spec.rounds", id="text for a number"),
         pytest.param({"rounds": 0}, "should be greater than or equal to 1", id="out of range"),
         pytest.param({"task.entrypoint": "my.task"}, "spec.task.entrypoint", id="no entrypoint"),
-        pytest.param({"task.script": {"path": "train.py"}}, "exactly one of entrypoint and script", id="entrypoint and script"),
+        pytest.param({"task.script": {"path": "train.py"}}, "exactly one of entrypoint, script and analysis", id="entrypoint and script"),
         pytest.param({"task": {"script": {"path": "../train.py"}}}, "spec.task.script.path", id="a script outside the project"),
         pytest.param({"task": {"script": {"path": "a.py"}, "parameters": {"a": "b"}}}, "use script.args", id="a script with parameters"),
         pytest.param({"quorum.minWorkers": 5}, "quorum.minWorkers must not be greater than workers.replicas", id="a quorum out of reach"),

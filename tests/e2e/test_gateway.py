@@ -17,6 +17,8 @@ import pytest
 
 from fedcore import __version__
 from fedcore._util.process.addresses import host_port
+from fedcore.prediction import load_model
+from fedcore.tables import read_table
 from support.console import approve
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
@@ -144,6 +146,22 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cl
             assert "accuracy" in (report := execute("cat heart-network-*/results/report.html"))
             assert "Alone against federated" not in report
             assert "alone" in execute("cat heart-network-*/report.json")
+
+        fedjob("report", "heart-regression", "--model", f"--run-dir={tmp_path / 'fit'}")
+        fedjob("evaluate", str(tmp_path / "fit"), "--sites=hospital-a,hospital-b", "--detach")
+        job = Job(cluster, namespace, "heart-regression-validation")
+        for console, _ in sites[:2]:
+            approve(console, job=job.name)
+        job.wait_end(seconds=400)
+        assert job.status().phase == "Succeeded", fedjob("why", job.name)
+        job.wait("the results at both sites", lambda status: not (status.delivery and status.delivery.sites))
+        model = load_model(tmp_path / "fit/model.safetensors")
+        for folder in machines:
+            table = read_table(tables / f"{folder.name}.csv")
+            squares = (model.predict(table)["probability"] - (table["num"] > 0)) ** 2
+            wait_until("the site's own result", lambda folder=folder: any(folder.glob("site/*/validation.csv")))
+            found = read_table(*folder.glob("site/*/validation.csv")).filter(metric="brier_score")
+            assert found["value"].item() == pytest.approx(squares.mean())
 
 
 @pytest.mark.long

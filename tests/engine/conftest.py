@@ -26,7 +26,7 @@ ALL_KINDS = frozenset({TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.INIT})
 
 def make_spec(replicas: int = 4, rounds: int = 3, **parts: Any) -> Spec:
     return Spec.model_validate(
-        {"rounds": rounds, "task": {"entrypoint": "a:b"}, "workers": {"replicas": replicas}, **parts},
+        {**({"rounds": rounds} if rounds else {}), "task": {"entrypoint": "a:b"}, "workers": {"replicas": replicas}, **parts},
     )
 
 

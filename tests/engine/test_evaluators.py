@@ -84,7 +84,7 @@ def test_patience_counts_evaluations_that_have_the_metric(bottle):
         ({"evaluation": {"metric": "loss"}, "privacy": {"epsilon": 1.0}}, "add it to privacy.metrics"),
         ({"evaluation": {"baselines": True}, "privacy": {"epsilon": 1.0}}, "cannot be used with privacy"),
         ({"evaluation": {"baselines": True}, "simulation": {"clients": 33}}, "at most 32"),
-        ({"workers": {"replicas": 2, "evaluators": 2}}, "leaves no worker to train"),
+        ({"workers": {"replicas": 2, "evaluators": 2}}, "needs task.initialWeights"),
         ({"workers": WORKERS, "quorum": {"minWorkers": 3}}, "above the 2 workers that train"),
         ({"workers": WORKERS, "security": {"secureAggregation": {"mode": "required"}}}, "needs 3 organizations"),
         ({"workers": WORKERS | {"sites": [{"name": "a", "indexes": "1-2"}]}}, "give it only one kind"),

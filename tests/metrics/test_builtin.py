@@ -162,7 +162,7 @@ def test_a_metric_is_a_mean_of_sites_unless_all_send_its_statistic():
 
 
 @pytest.mark.parametrize(
-    "text", ["", "median/0/", "f1/1/", "f1/2/6:1", "f1/2/-1:1", "f1/2/0:-1", f"f1/2/0:{2**41}", "f1/2/0", "ratio/2/", "failed/0/"]
+    "text", ["", "median/0/", "f1/1/", "f1/2/7:1", "f1/2/-1:1", "f1/2/0:-1", f"f1/2/0:{2**41}", "f1/2/0", "ratio/2/", "failed/0/"]
 )
 def test_invalid_statistics_are_rejected(text):
     assert find_problem(UpdateReport(base="", statistics={"x": text}))

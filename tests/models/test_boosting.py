@@ -102,12 +102,15 @@ def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(
     assert grow(sites, given, 5).files == model
 
 
-def test_xgboost_predicts_from_categories_in_any_order_and_names_the_classes():
+def test_xgboost_refuses_raw_categories_which_it_could_confuse_and_names_the_classes():
     names = ["zoo", "b", "a b", "x" * 256, "B"]
     tables = [{"x": part * 40, "y": ["yes" if name in {"zoo", "B"} else "no" for name in part] * 40} for part in (names[:2], names[1:])]
-    model = load(small(tables, objective="binary", categorical="x"))
+    run = small(tables, objective="binary", categorical="x")
+    assert 'x has both "B" and "b"' in run.message
+    model = load(run)
     rows = pd.DataFrame({"x": pd.Categorical(names[:3], names[:3])})
-    assert (model.predict(xgboost.DMatrix(rows, enable_categorical=True)) > 0.5).tolist() == [True, False, False]
+    with pytest.raises(ValueError, match="x_code"):
+        model.predict(xgboost.DMatrix(rows, enable_categorical=True))
     assert json.loads(model.attr("classes")) == ["no", "yes"]
 
 
@@ -271,7 +274,24 @@ def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
 
 @pytest.mark.parametrize("classes", ["ab", "az", "yz", "xyz"])
 def test_the_number_of_validation_samples_does_not_count_the_classes_of_the_model(classes):
-    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x"}
+    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x", "unknownCategories": "missing"}
     model = small([{"x": range(4 * len(classes)), "y": list(classes) * 4}], 1, **given).weights
     evaluated = BoostingTask(Context(1, 1, 0, given), pl.DataFrame({"x": range(20), "y": ["a"] * 3 + ["b"] * 17})).evaluate(model)
-    assert (evaluated.samples, set(evaluated.statistics)) == (20, {"loss", "accuracy", "roc_auc"})
+    binary = ["brier_score", "calibration", "calibration_slope", "calibration_intercept"] if len(classes) == 2 else []
+    assert (evaluated.samples, set(evaluated.statistics)) == (20, {"loss", "accuracy", "roc_auc", *binary})
+
+
+@pytest.mark.parametrize("column", ["x", "y"])
+def test_a_validation_site_names_an_unknown_category_only_in_its_own_log(column):
+    given, table = {"target": "y", "objective": "binary", "features": "x", "categorical": "x"}, {"x": ["a", "b"], "y": ["a", "b"]}
+    site = BoostingTask(Context(0, 0, 0, given), pl.DataFrame(table | {column: ["a", "rare"]}))
+    with pytest.raises(TaskRefusedError, match=f'column "{column}".*"rare"') as caught:
+        site.evaluate(small([table], 1, **given).weights)
+    assert "rare" not in caught.value.message
+
+
+def test_a_site_declines_a_model_of_other_columns():
+    table = {"x": [1, 2], "z": [2, 1], "y": [1, 2]}
+    site = BoostingTask(Context(0, 0, 0, {"target": "y", "objective": "regression", "features": "x, z"}), pl.DataFrame(table))
+    with pytest.raises(DeclinedError):
+        site.evaluate(small([table], 1, features="z, x").weights)

@@ -131,7 +131,7 @@ def test_cox_regression_with_further_strata_and_a_site_without_events_equals_sta
     table = read(fit(rows, "cox", "Surv(days, died == 1) ~ x + strata(stage) + offset(years)"))
     model = sm.PHReg(rows.days, rows[["x"]], rows.died, strata=rows.site * 100 + rows.stage, offset=rows.years.to_numpy(), ties="efron")
     reference = model.fit(tol=1e-12)
-    np.testing.assert_allclose(table.iloc[0, :2], [reference.params[0], reference.bse[0]], atol=1e-9)
+    np.testing.assert_allclose(table.iloc[0, :2].tolist(), [reference.params[0], reference.bse[0]], atol=1e-9)
 
 
 def test_curves_and_log_rank_test_equal_lifelines_on_the_binned_times(rows):
@@ -141,7 +141,7 @@ def test_curves_and_log_rank_test_equal_lifelines_on_the_binned_times(rows):
         reference, curve = KaplanMeierFitter().fit(times[own.index], died[own.index]), read(run, "survival").loc[f"ward[{ward}]"]
         expected = pd.concat([reference.survival_function_, reference.confidence_interval_], axis=1).reindex(curve.time, method="ffill")
         np.testing.assert_allclose(curve[["survival", "ci_low", "ci_high"]], expected, atol=1e-12)
-        assert read(run, "groups").loc[f"ward[{ward}]"].tolist() == [len(own), died[own.index].sum(), reference.median_survival_time_]
+        assert read(run, "groups").loc[f"ward[{ward}]"].tolist()[:3] == [len(own), died[own.index].sum(), reference.median_survival_time_]
     test = multivariate_logrank_test(times, rows.ward, died)
     np.testing.assert_allclose(read(run, "log_rank_test").reset_index().iloc[0], [test.test_statistic, 2, test.p_value], rtol=1e-10)
 
@@ -181,9 +181,9 @@ def test_more_categories_than_the_table_holds_are_an_error(rows, monkeypatch):
         ("logistic", "sick ~ ward + I(ward == 'medical')", r"is a linear combination of ward\[medical\];"),
         ("linear", "level ~ x + I(0 * x + 0.1)", r"no variation in I\(0 \* x \+ 0.1\)"),
         ("cox", "Surv(days, died) ~ x + I(site / 3)", r"no variation in I\(site / 3\) within any site"),
-        ("linear", "level ~ C(x > 100)", "is '0' in all complete rows"),
+        ("linear", "level ~ C(x > 100)", "is 'false' in all complete rows"),
         ("linear", "level ~ x + I(level / 3)", "determine level exactly"),
-        ("logistic", "ward == 'Medical' ~ x", "is 0 in all complete rows"),
+        ("logistic", "ward == 'eyes' ~ x", "is 0 in all complete rows"),
         ("linear", "level ~ C(ward, ref='eyes')", "no site has the category 'eyes' of ward"),
     ],
 )
@@ -307,7 +307,7 @@ def test_a_formula_outside_the_grammar_is_refused(formula, message):
 def test_a_huge_interaction_is_refused_before_it_is_built():
     formula = read_settings({"model": "linear", "formula": "y ~ " + ":".join("abcdefghijklmnopqrstuvwx")}).formulas["fit"]
     with pytest.raises(ValueError, match="more than 150 parameters"):
-        formula.design([np.zeros(1, int)] * 24, [["no", "yes"]] * 24, 1)
+        formula.parameters([["no", "yes"]] * 24)
 
 
 def test_names_are_only_ever_columns(rows):

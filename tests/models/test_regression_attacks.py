@@ -48,17 +48,17 @@ def site(rules, model, formula, table=TABLE, log=leave, **more):
     return RegressionTask(table, Context(0, 1, 0, parameters, dataset=rules, log=log))
 
 
-def numeric(one):
-    return Work(1, 0, 1, config={"levels": [None] * len(one._settings.formulas["fit"].predictors)})
+def request(one, **config):
+    return Work(1, 0, 1, config={"levels": one._complete("fit").levels, **config})
 
 
 def sums(one):
-    return one.column_sums({}, numeric(one))["sums"]
+    return one.column_sums({}, request(one))["sums"]
 
 
 def ask(one, coefficients, center=0.0):
     coefficients, size = np.array(coefficients, float), len(coefficients)
-    reply, matrix = one.derivatives({"coefficients": coefficients, "center": np.zeros(size) + center}, numeric(one)), np.zeros((size, size))
+    reply, matrix = one.derivatives({"coefficients": coefficients, "center": np.zeros(size) + center}, request(one)), np.zeros((size, size))
     matrix[np.triu_indices(size)] = reply["information"]
     return reply | {"information": matrix}
 
@@ -174,7 +174,7 @@ FORMULAS = {
     "offset as a weight": ("logistic", f"y ~ lab + offset(50 * (age - {AGE}))", weighted_mean, "dominates the derivatives"),
     "outcome": ("linear", f"lab * {PEAK} ~ z", lambda one: sums(one)[-2], "dominates"),
     "predictor": ("linear", f"y ~ I(lab * {PEAK})", lambda one: sums(one)[1], "dominates"),
-    "two subgroups": ("linear", f"y ~ lab:I(age > {AGE}) + lab:I(age >= {AGE})", lambda one: np.diff(sums(one))[1], "dominates"),
+    "two subgroups": ("linear", f"y ~ I(lab * (age > {AGE})) + I(lab * (age >= {AGE}))", lambda one: np.diff(sums(one))[1], "dominates"),
     "added to a known column": ("linear", f"y ~ I(age + lab * (age == {AGE}) / 1e4)", beside_the_ages, "dominates"),
     "overlap": (
         "linear",
@@ -253,6 +253,66 @@ def test_a_site_reads_no_table_from_the_folder_of_the_job(rules, tmp_path):
         task(replace(context, dataset=rules))
 
 
+# -- subsets and diagnostics ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("formula", "subset", "reason"),
+    [
+        ("lab ~ z", "age < 22", "^fewer than 10 people"),
+        ("lab ~ z", "age > 22", "left out, fewer than 10 people"),
+        ("lab ~ I(age >= 40)", "age > 40", "left out, a category of"),
+        ("lab ~ z", f"age > 50 | lab * (age == {AGE}) > 500", "dominates the conditions of the subset"),
+    ],
+)
+def test_thresholds_apply_to_a_subset_and_to_the_rows_that_it_leaves_out(rules, formula, subset, reason):
+    sums(site(None, "linear", formula, subset=subset))
+    with pytest.raises(DeclinedError, match=reason):
+        sums(site(rules, "linear", formula, subset=subset))
+
+
+@pytest.mark.parametrize(("formula", "subset"), [("lab ~ z", "age >= 40"), ("lab ~ z", "age < 40"), ("lab ~ I(age >= 40)", "")])
+def test_a_subset_that_differs_from_an_earlier_group_by_one_person_waits(rules, formula, subset):
+    site(rules, "linear", formula, subset=subset)
+    with pytest.raises(WaitingError):
+        site(rules, "linear", "lab ~ z", subset="age > 40")
+
+
+def diagnose(one, name, coefficients):
+    weights = {"coefficients": np.array(coefficients, float), "center": np.zeros(len(coefficients))}
+    return one.derivatives(weights, request(one, diagnostics=[name]))
+
+
+def test_a_site_gives_only_the_approved_diagnostics_and_at_one_point(rules):
+    one = site(rules, "poisson", "y ~ z")
+    for name in "own_fit", "score_products", "time_trend", ["dispersion"]:
+        with pytest.raises(DeclinedError, match="parameters do not include"):
+            diagnose(one, name, [0, 0])
+    assert diagnose(one, "dispersion", [0, 0])["dispersion"] == diagnose(one, "dispersion", [0, 0])["dispersion"] > 0
+    with pytest.raises(DeclinedError, match="already been given"):
+        diagnose(one, "dispersion", [0, 0.1])
+
+
+def test_the_scores_of_the_only_event_in_a_category_are_declined(rules):
+    """With a very low intercept, only events have residuals, although all rows have the same weight."""
+    table = TABLE.with_columns(y=pl.col("y") * (1 - pl.col("icu")) + (pl.col("id") == TARGET["id"]))
+    unprotected, protected = (site(one, "logistic", "y ~ icu + lab", table, standardErrors="robust") for one in (None, rules))
+    assert diagnose(unprotected, "score_products", [-20, 0, 0])["score_products"][4] == pytest.approx(TARGET["lab"])
+    with pytest.raises(DeclinedError, match="dominates the robust standard errors"):
+        diagnose(protected, "score_products", [-20, 0, 0])
+
+
+def test_the_time_of_the_only_event_in_a_category_is_withheld(rules):
+    table = TABLE.with_columns(y=pl.col("y") * (1 - pl.col("icu")) + (pl.col("id") == TARGET["id"]))
+    table = table.with_columns(pl.col("days") + 999 * (1 - pl.col("y")))
+    job = {"model": "cox", "formula": "Surv(days, y) ~ icu"}
+    assert diagnose(site(None, table=table, **job), "time_trend", [-20])["time_gradient"][0] == pytest.approx(TARGET["days"], abs=0.01)
+    assert not diagnose(site(rules, table=table, log=print, **job), "time_trend", [-20])["time_gradient"].any()
+    run = run_in_process(strategy, [site(rules, table=table, log=print, **job)], task_parameters=job)
+    assert "the test of proportional hazards is left out: 1 site withheld" in run.message
+    assert "proportional_hazards.csv" not in run.files
+
+
 # -- two jobs ------------------------------------------------------------------------------------------------------------------------------
 
 OTHERS = pl.col("id") != TARGET["id"]
@@ -264,7 +324,7 @@ GAP = TABLE.with_columns(z=pl.when(OTHERS).then("z"))
     [
         ("y ~ lab", "y ~ lab + z", GAP),
         ("y ~ lab", "y ~ lab", GAP.filter(OTHERS)),
-        (f"y ~ lab:I(age >= {AGE})", f"y ~ lab:I(age > {AGE})", GAP),
+        (f"y ~ lab:I(age < {AGE})", f"y ~ lab:I(age <= {AGE})", GAP),
     ],
     ids=["missing value", "other file", "subgroup"],
 )

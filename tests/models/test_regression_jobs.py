@@ -17,6 +17,14 @@ from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
 
 TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
+LONG_FORM = {
+    "rounds": 50,
+    "quorum.percent": 100,
+    "task.entrypoint": "fedcore.models.regression:task",
+    "strategy.entrypoint": "fedcore.models.regression:strategy",
+    "strategy.methods": ["categories", "column_sums", "derivatives", "survival_counts"],
+}
+"""The harness does not expand ``task.analysis``."""
 MASKED = {"security.secureAggregation.mode": "required"}
 
 
@@ -40,7 +48,7 @@ def run(data, monkeypatch):
 
         monkeypatch.setattr(Cluster, "_worker_options", worker_options)
         given = yaml.safe_load((data / template / "job.yaml").read_text())["spec"]
-        spec = {"rounds": given.pop("rounds")} | {f"{part}.{name}": value for part in given for name, value in given[part].items()}
+        spec = LONG_FORM | {f"{part}.{name}": value for part in given for name, value in given[part].items() if name != "analysis"}
         spec["task.parameters"] |= parameters
         folder = data / f"run-{len(list(data.iterdir()))}"
         folder.mkdir()
@@ -72,7 +80,7 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
         "readmitted ~ I(age / 10) + I(1 * (sex == 'male')) + I(1 * (ward == 'geriatric')) + I(1 * (ward == 'surgical')) + np.log(stay_days)"
     )
     assert_equal(record, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
-    assert set(files) == {"coefficients.csv", "fit.csv", "forest_plot.svg"}
+    assert set(files) == {"coefficients.csv", "fit.csv", "forest_plot.svg", "joint_tests.csv"}
     assert run("glm", MASKED)[1] == files
     disturbed, same = run("glm", faults=Faults(worker_crashes={10}, coordinator_crashes={18}))
     assert same == files
@@ -85,7 +93,7 @@ def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
     rows = pooled(data / "cox")
     design = np.column_stack([rows.arm == "treatment", rows.age / 10, rows.stage == 2, rows.stage == 3])
     assert_equal(record, sm.PHReg(rows.days, design, rows.status == "died", strata=rows.site, ties="efron").fit(tol=1e-12))
-    assert {"survival_curves.svg", "log_rank_test.csv"} < set(files)
+    assert {"survival_curves.svg", "log_rank_test.csv", "proportional_hazards.csv"} < set(files)
 
 
 @pytest.mark.parametrize("options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"])
@@ -96,6 +104,16 @@ def test_a_site_that_is_too_small_is_named(run, data, options):
     assert ending(record).startswith("Failed")
     assert [index for index in range(3) if f"worker-{index}" in ending(record)] == [1]
     assert not files
+
+
+def test_diagnostics_pass_the_gate_of_a_site(run, data):
+    asked = {"standardErrors": "robust", "heterogeneity": "true", "formula": 'Surv(days, status == "died") ~ arm + age'}
+    parameters = dict.fromkeys(("model", "table", "curves", "binWidth", "maxTime", *asked), "any")
+    rule = {"name": "study", "entrypoint": LONG_FORM["task.entrypoint"], "parameters": parameters, "limits": {"epochs": 100, "rounds": 50}}
+    (data / "cox/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"allow": "detailed"}}}))
+    record, files = run("cox", **asked)
+    assert {"heterogeneity.csv", "proportional_hazards.csv"} < set(files), ending(record)
+    assert "Warning" not in ending(record)
 
 
 def test_a_job_cannot_lower_the_thresholds_of_a_policy(run, data):

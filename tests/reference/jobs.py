@@ -98,6 +98,7 @@ NOT_DRAWN = {
     "simulation.batched": "it needs a TorchTask; tests/simulation/test_batched.py compares it with training in turn",
     "privacy.delta": "it changes only the noise, which is secret",
     "task.disclosure": "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has both values",
+    "task.analysis": "it stands for a task and a strategy; see tests/spec/test_analyses.py",
     **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/sites"),
     **dict.fromkeys(["workers.code.mayDiffer", "project.forSites"], "they decide whether a site starts its workers; see tests/sites"),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",

@@ -97,7 +97,10 @@ def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     shown = CliRunner().invoke(app, ["site", "report", "--state-dir", str(tmp_path / "state-1")])
     assert shown.exit_code == 0
     assert f"{own[1]['metrics']['roc_auc']:.3f}" in shown.stdout
-    assert "gain" in (tmp_path / "state-1/worker-1/comparison.html").read_text()
+    interval = own[1]["differences"]["roc_auc"]
+    assert interval["low"] < own[0]["metrics"]["roc_auc"] - own[1]["metrics"]["roc_auc"] < interval["high"]
+    assert f"({interval['low']:.3f} to {interval['high']:.3f})" in shown.stdout
+    assert "gain in roc_auc (paired bootstrap)" in (tmp_path / "state-1/worker-1/comparison.html").read_text()
 
 
 def test_a_failure_of_a_baseline_is_reported_and_does_not_fail_the_job(tmp_path):

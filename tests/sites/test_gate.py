@@ -302,6 +302,38 @@ def test_a_histogram_of_scores_leaves_unmasked_only_in_a_detailed_job(lead, leve
     assert list(lead.ask(lead.order("evaluate", 0))[0]["statistics"]) == sent
 
 
+@pytest.mark.parametrize(
+    ("reveal", "dataset", "terms", "sent"),
+    [
+        pytest.param({}, {}, {}, True, id="in place of the histogram"),
+        pytest.param({"metrics": ["accuracy"]}, {}, {}, False, id="not of an unlisted metric"),
+        pytest.param({"roundSamplesTo": 10}, {}, {}, False, id="not with rounded counts"),
+        pytest.param({}, {}, SECURE, False, id="not beside masks"),
+        pytest.param({}, {"minCount": 40}, {}, False, id="not of too few samples"),
+    ],
+)
+def test_an_interval_leaves_only_with_its_value(lead, reveal, dataset, terms, sent):
+    lead.reveal, lead.dataset, lead.welcome = lead.reveal | reveal, dataset, lead.welcome | terms
+    (report,) = lead.ask(lead.order("evaluate", 0, 0.5 if dataset else -0.5))
+    assert {name: one["method"] for name, one in report["intervals"].items()} == ({"roc_auc": "DeLong"} if sent else {})
+
+
+@pytest.mark.parametrize(("step", "sent"), [(1, ["roc_auc"]), (10, [])])
+def test_so_do_the_intervals_of_a_comparison(lead, step, sent):
+    lead.reveal, lead.welcome["baselines"] = {"metrics": ["roc_auc"], "comparison": True, "roundSamplesTo": step}, True
+    baseline = {"start": lead.order("finish", 0)["base"], "rounds": 1, "epochs": 1}
+    _, alone = lead.ask(lead.order("finish", 1, baseline=baseline))[0]["scores"]
+    assert list(alone["intervals"]) == list(alone["differences"]) == sent
+
+
+@pytest.mark.parametrize("people", [40, 39])
+def test_a_person_with_several_rows_rules_out_an_interval(lead, tmp_path, people):
+    (tmp_path / "stays.csv").write_text("id,age\n" + "".join(f"{row % people},{row}\n" for row in range(40)))
+    lead.dataset = {"path": str(tmp_path / "stays.csv"), "person": "id"}
+    interval = lead.ask(lead.order("evaluate", 0, -0.5))[0]["intervals"]["roc_auc"]
+    assert (interval == "several values per person or sample") == (people < 40)
+
+
 def test_a_worker_that_distrusts_the_coordinator_keeps_its_scores_without_a_policy(lead):
     assert list(lead.ask(lead.order("evaluate", 0), policy=None, colluding=1)[0]["statistics"]) == ["accuracy"]
 

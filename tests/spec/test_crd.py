@@ -101,7 +101,7 @@ def test_an_object_whose_fields_all_have_defaults_has_one():
         for path, schema in FIELDS
         if path.startswith("job.spec.") and "properties" in schema and not schema.get("required") and "default" not in schema
     ]
-    assert without == ["job.spec.task", "job.spec.study", "job.spec.workers.data[].volume"]  # none of them makes sense empty
+    assert without == ["job.spec.task", "job.spec.strategy", "job.spec.study", "job.spec.workers.data[].volume"]  # none makes sense empty
 
 
 def test_the_status_has_only_a_default_generation_and_its_lists_are_atomic_but_conditions():
@@ -139,7 +139,7 @@ def test_every_rule_of_a_model_is_in_the_crd():
     ):
         assert words in text
     guarded = [rule for rule in SCHEMA["x-kubernetes-validations"] if "oldSelf.?status.startTime" in rule["rule"]]
-    assert len(guarded) == 32
+    assert len(guarded) == 33
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
             assert f"job.{path}" in dict(FIELDS)

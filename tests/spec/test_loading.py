@@ -152,7 +152,7 @@ def test_a_file_that_is_not_there(write, tmp_path):
         pytest.param(
             "task: {entrypoint: nocolon}", 'spec.task.entrypoint: invalid entrypoint "nocolon"; allowed: module:attribute', id="entrypoint"
         ),
-        pytest.param("task: {}", "spec.task.entrypoint: missing; set exactly one of entrypoint and script", id="missing"),
+        pytest.param("task: {}", "spec.task.entrypoint: missing; set exactly one of entrypoint, script and analysis", id="missing"),
         pytest.param(
             "task: {entrypoint: a:b, parameters: {lr: 1e-3}}",
             'spec.task.parameters.lr: 1e-3 is read as a number; allowed: text of at most 4096 characters, so write it in quotes: "1e-3"',

@@ -50,6 +50,7 @@ def test_every_default_is_the_documented_one():
         "task": {
             "entrypoint": "my.task:make",
             "script": None,
+            "analysis": None,
             "parameters": {},
             "initialWeights": None,
             "initialWeightsSha256": None,

@@ -127,7 +127,8 @@ def test_an_ordinary_table_has_the_pooled_statistics():
     )
     stages = everyone["stage"].to_list()
     assert schema.columns["stage"].categories == {"1": stages.count(1), "2": stages.count(2), "": stages.count(3)}
-    assert schema.encode(tables[0], outcome=())[:, schema.features(outcome=()).index("stage=1")].sum() == (tables[0]["stage"] == 1).sum()
+    features = schema.encode(tables[0], outcome=(), unknown_categories="missing")
+    assert features[:, schema.features(outcome=()).index("stage=1")].sum() == (tables[0]["stage"] == 1).sum()
 
 
 @pytest.mark.parametrize(("distribution", "parameters"), [("normal", (37, 0.5)), ("normal", (0, 1)), ("lognormal", (0, 1.5))])

@@ -36,8 +36,16 @@ def test_schema_encodes_each_table_alike(tmp_path):
     schema = Schema.read(tmp_path / "schema.json")
     assert schema.features(outcome=()) == ["age", "sex=m", "sex=f", "city=Bonn"]
     mean, std = 40, np.sqrt((400 + 0 + 400) / 3)
-    np.testing.assert_allclose(schema.encode(first, ())[:2], [[(20 - mean) / std, 0, 1, 0], [0, 1, 0, 0]], rtol=1e-6)
+    np.testing.assert_allclose(
+        schema.encode(first, (), absent_columns="missing")[:2], [[(20 - mean) / std, 0, 1, 0], [0, 1, 0, 0]], rtol=1e-6
+    )
     np.testing.assert_allclose(schema.encode(second, ())[:2], [[0, 1, 0, 1], [20 / std, 1, 0, 1]], rtol=1e-6)
+    with pytest.raises(TableError, match='no column "age", but it has "Age"'):
+        schema.encode(second.rename({"age": "Age"}), ())
+    misspelled = second.with_columns(sex=pl.lit("male"))
+    with pytest.raises(TableError, match=r'column "sex" .* "male"'):
+        schema.encode(misspelled, ())
+    assert schema.encode(misspelled, (), unknown_categories="missing")[0].tolist() == [0, 0, 0, 1]
 
 
 def test_the_outcome_is_no_feature():

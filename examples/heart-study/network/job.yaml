@@ -9,7 +9,7 @@ spec:
     purpose: Find out whether a model that the hospitals train together predicts better than each hospital's own.
     contact: Study office, study@example.org
     ethicsReference: EXAMPLE-001
-    metrics: [loss, accuracy]      # what the sites are asked to share
+    metrics: [loss, accuracy, roc_auc]   # what the sites are asked to share
   rounds: 10
   task:
     entrypoint: task:task          # the function task in task.py

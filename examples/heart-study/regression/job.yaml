@@ -9,15 +9,11 @@ spec:
     purpose: Estimate how age, sex, chest pain and ST depression during exercise are associated with coronary artery disease.
     contact: Study office, study@example.org
     ethicsReference: EXAMPLE-001
-  rounds: 25                       # at most; the fit stops when it has converged
   task:
-    entrypoint: fedcore.models.regression:task
+    analysis: regression
     dataset: heart
     parameters:
       model: logistic
       formula: num > 0 ~ age + sex + I(cp == 4) + oldpeak   # chest pain of type 4 means none
-  strategy:
-    entrypoint: fedcore.models.regression:strategy
-    methods: [categories, column_sums, derivatives]
   workers:
     replicas: 3

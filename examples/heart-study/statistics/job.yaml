@@ -9,9 +9,8 @@ spec:
     purpose: Check that the hospitals' tables can be analyzed together, and describe the study population.
     contact: Study office, study@example.org
     ethicsReference: EXAMPLE-001
-  rounds: 2                        # the first gives counts and means, the second adds quantiles
   task:
-    entrypoint: fedcore.tasks.statistics:task
+    analysis: statistics
     dataset: heart
     parameters:
       columns: |                   # number, date, or a list of categories
@@ -21,8 +20,5 @@ spec:
         thalach: number
         oldpeak: number
         exang: [0, 1]
-  strategy:
-    entrypoint: fedcore.models.statistics:PooledStatistics
-    methods: [sums]
   workers:
     replicas: 3

@@ -30,7 +30,7 @@ _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s?)?")
 
 class _FedjobGroup(CliGroup):
     sections: ClassVar = {
-        "Train": ("submit", "resume"),
+        "Train": ("submit", "resume", "evaluate"),
         "Inspect": ("watch", "open", "why", "logs", "report"),
         "Several organizations": ("invite", "admit", "sites"),
     }
@@ -227,6 +227,42 @@ def submit(
     if code == 0:
         print(f"  Next    kubectl fedjob report {job}{' --model' if submission.keeps_model else ''}")
     raise typer.Exit(code)
+
+
+@_command(epilog="Example: [bold]kubectl fedjob evaluate runs/my-model --sites hospital-d[/bold]")
+def evaluate(
+    run: Annotated[str, typer.Argument(metavar="RUN", help="Run directory on this computer, as from kubectl fedjob report --model.")],
+    *,
+    sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that evaluate, separated by commas.")],
+    best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
+    project: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code, unless it is built in.")] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the job. Default: that of the run, with -validation.")] = None,
+    assignments: Annotated[
+        list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
+    ] = None,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Return when the job is accepted, instead of watching it.")] = False,
+    namespace: Namespace = None,
+    context: Context = None,
+    kubeconfig: Kubeconfig = None,
+) -> None:
+    """Evaluate a finished model at other sites.
+
+    Submits a job that trains nothing, and waits for each site's approval. Exit codes: the same as for submit.
+    """
+    from fedcore.cli.evaluation_project import evaluation_project
+    from fedcore.cli.hub import reporting_errors
+
+    with reporting_errors(), evaluation_project(run, project, best=best, ships=True) as made:
+        submit(
+            made.file,
+            name=name,
+            assignments=assignments,
+            sites=sites,
+            detach=detach,
+            namespace=namespace,
+            context=context,
+            kubeconfig=kubeconfig,
+        )
 
 
 @_command(

@@ -15,6 +15,7 @@ from fedcore.cli.fedjob.pods import PodSummary, summarize_pods
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.summary import End
 from fedcore.spec import Quorum, Site, Status, parse_indexes
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.models import Workers
 from fedcore.spec.quorum import required
 from fedcore.spec.times import parse_time
@@ -165,7 +166,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         private="privacy" in spec,
         replicas=int(workers.get("replicas") or 1),
         evaluators=int(workers.get("evaluators") or 0),
-        rounds=int(spec.get("rounds") or 1),
+        rounds=int(spec.get("rounds") or default_rounds(spec)),
         quorum=Quorum(
             workers_per_round=quorum.get("workersPerRound"),
             percent=int(quorum.get("percent", 75)),
@@ -187,6 +188,14 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         events=tuple(sorted(reported, key=lambda one: one.at or created)),
         sites=Workers.model_construct(replicas=int(workers.get("replicas") or 1), sites=sites).site_names or None,
     )
+
+
+def default_rounds(spec: Mapping[str, Any]) -> int:
+    """Return the rounds of a job that does not set them. Its spec may be invalid."""
+    task, workers = spec.get("task") or {}, spec.get("workers") or {}
+    if task.get("analysis") not in BUILT_IN_ANALYSES or workers.get("evaluators") == workers.get("replicas"):
+        return 0
+    return BUILT_IN_ANALYSES[task["analysis"]].rounds(task.get("parameters") or {}, (spec.get("strategy") or {}).get("parameters") or {})
 
 
 def number(text: str) -> float | None:

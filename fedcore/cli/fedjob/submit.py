@@ -349,14 +349,14 @@ def continued_spec(job: Snapshot, spec: dict[str, Any]) -> dict[str, Any]:
         raise CommandError(f"job {job.name} has not ended, so its files cannot change; wait for its end, or use --replace", USAGE)
     if not (job.claim or job.url):
         raise CommandError(f"job {job.name} has no checkpoints to continue from, because it is ephemeral; use --replace", USAGE)
-    rounds = max(spec["rounds"], job.rounds)
+    rounds = max(spec.get("rounds", 0), job.rounds)
     planned = job.rounds if job.status.progress is None else job.status.progress.total_rounds
     if job.end.reason == EndReason.COMPLETED and rounds <= planned:
         advice = f"to train further, add --set spec.rounds=N with more than {planned}; to start over, use --replace"
         raise CommandError(f"job {job.name} has succeeded; {advice}", USAGE)
-    if rounds > spec["rounds"]:
+    if rounds > spec.get("rounds", rounds):
         _say(f"note: job {job.name} keeps its {rounds} rounds, because they cannot be reduced")
-    return {**spec, "rounds": rounds, "resumeCount": next_resume_count(job)}
+    return {**spec, **({"rounds": rounds} if rounds else {}), "resumeCount": next_resume_count(job)}
 
 
 def _patch(kubectl: Kubectl, name: str, patch: list[dict[str, Any]], *options: str) -> dict[str, Any]:

@@ -294,7 +294,7 @@ class Loop:
             metrics[name] = None
             with suppress(TypeError, ValueError, RuntimeError):
                 metrics[name] = float(value)
-        return Evaluated(int(result.samples), metrics, result.statistics)
+        return Evaluated(int(result.samples), metrics, result.statistics, result.independent)
 
 
 def _release_memory() -> None:

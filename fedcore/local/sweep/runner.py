@@ -107,7 +107,7 @@ class Sweep:
                 write_json(directory.path / INPUTS, inputs)
             except (RunDirectoryError, OSError) as error:
                 raise SweepError(str(error)) from None
-            save_command(directory.path, arguments)
+            save_command(directory.path, arguments, self._job_dir)
             rpc, metrics = reserve(None, RPC_PORT), reserve(None, METRICS_PORT)
             stack.callback(rpc.release)
             stack.callback(metrics.release)

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.models.boosting.trees import iterations, read_description
+from fedcore.models.boosting.trees import iterations
+from fedcore.tables.encoding import DESCRIPTION, ModelDescription
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _NO_PARENT = 2**31 - 1
-_INT64 = 15
-"""XGBoost's code for this dtype of categories."""
 
 
 def to_xgboost(weights: Weights) -> str:
@@ -30,29 +28,31 @@ def to_xgboost(weights: Weights) -> str:
     Returns
     -------
     str
-        The model has the names of the features. Its attributes ``categories`` and, in a classifier, ``classes`` list theirs as JSON.
+        Its attributes ``categories`` and, in a classifier, ``classes`` list their names as JSON. A categorical feature is called
+        ``NAME_code``, and is the position of the category in its list. XGBoost is not left to match names, because version 3.2
+        takes an unknown name for the next known one.
     """
-    description, base = read_description(weights), weights["base"].astype(np.float64)
-    features, categories, outputs = description["features"], description["categories"], len(base)
+    description, base = ModelDescription.from_tensor(weights[DESCRIPTION]), weights["base"].astype(np.float64)
+    features, categories, outputs = description.features, description.categories, len(base)
     trees = [_tree(nodes, root, len(features)) for nodes in iterations(weights) for root in range(outputs)]
     objective: dict[str, Any] = {"name": "reg:squarederror", "reg_loss_param": {"scale_pos_weight": "1"}}
-    if description["objective"] == "binary":
+    if description.objective == "binary":
         objective["name"], base = "binary:logistic", 1 / (1 + np.exp(-base))
-    elif description["objective"] == "multiclass":
+    elif description.objective == "multiclass":
         objective = {"name": "multi:softprob", "softmax_multiclass_param": {"num_class": str(outputs)}}
     model = {
-        "cats": _categories([categories.get(name, []) for name in features]),
+        "cats": {"enc": [], "feature_segments": [], "sorted_idx": []},
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
         "iteration_indptr": list(range(0, len(trees) + 1, outputs)),
         "tree_info": list(range(outputs)) * (len(trees) // outputs),
         "trees": [tree | {"id": number} for number, tree in enumerate(trees)],
     }
-    attributes = {"categories": {name: categories[name] for name in features if name in categories}}
-    if description["target"] in categories:
-        attributes["classes"] = categories[description["target"]]
+    attributes: dict[str, Any] = {"categories": {name: categories[name] for name in features if name in categories}}
+    if description.target in categories:
+        attributes["classes"] = categories[description.target]
     learner = {
         "attributes": {name: json.dumps(value, ensure_ascii=False) for name, value in attributes.items()},
-        "feature_names": features,
+        "feature_names": [f"{name}_code" if name in categories else name for name in features],
         "feature_types": ["c" if name in categories else "float" for name in features],
         "gradient_booster": {"model": model, "name": "gbtree"},
         "learner_model_param": {
@@ -65,28 +65,6 @@ def to_xgboost(weights: Weights) -> str:
         "objective": objective,
     }
     return json.dumps({"learner": learner, "version": [3, 1, 0]}, ensure_ascii=False, separators=(",", ":"))
-
-
-def are_integers(names: list[str]) -> bool:
-    """Return whether all categories are whole numbers, such as codes."""
-    return all(re.fullmatch(r"0|-?[1-9][0-9]{0,17}", name) for name in names)
-
-
-def _categories(columns: list[list[str]]) -> dict[str, Any]:
-    """Describe the categories of each feature, so that XGBoost recodes a data frame that orders them differently. They are sorted."""
-    if not any(columns):
-        return {"enc": [], "feature_segments": [], "sorted_idx": []}
-    encodings: list[dict[str, Any]] = []
-    for names in columns:
-        texts = [name.encode() for name in names]
-        if not names:
-            encodings.append({"offsets": [], "values": []})
-        elif are_integers(names):
-            encodings.append({"type": _INT64, "values": [int(name) for name in names]})
-        else:
-            encodings.append({"offsets": [0, *accumulate(map(len, texts))], "values": np.frombuffer(b"".join(texts), np.int8).tolist()})
-    positions = [position for names in columns for position in range(len(names))]
-    return {"enc": encodings, "feature_segments": [0, *accumulate(map(len, columns))], "sorted_idx": positions}
 
 
 def _tree(nodes: Weights, root: int, features: int) -> dict[str, Any]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
+from fedcore.tables.categories import TREATMENTS, Treatment
 from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
@@ -12,6 +13,7 @@ from fedcore.tasks.parameters import Parameters
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+MAX_DEPTH = 12
 _HISTOGRAMS = (
     "boosting reveals every category, and histograms whose bins may hold a single record. No threshold applies, and secure aggregation "
     "hides only the site, not the record"
@@ -29,6 +31,7 @@ class BoostingOptions:
     max_depth: int
     max_bins: int
     validation_fraction: float
+    unknown_categories: Treatment
 
     @classmethod
     def parse(cls, values: Mapping[str, str]) -> Self:
@@ -40,9 +43,10 @@ class BoostingOptions:
             objective=parameters.text("objective", ""),
             features=_split(parameters.text("features", "")),
             categorical=_split(parameters.text("categorical", "")),
-            max_depth=parameters.integer("maxDepth", 6, at_least=1, at_most=12),
+            max_depth=parameters.integer("maxDepth", 6, at_least=1, at_most=MAX_DEPTH),
             max_bins=parameters.integer("maxBins", 256, at_least=2, at_most=1024),
             validation_fraction=parameters.number("validationFraction", 0.0, at_least=0, below=1),
+            unknown_categories=cast("Treatment", parameters.choice("unknownCategories", "error", TREATMENTS)),
         )
         parameters.finish()
         parameters.choice("objective", "", ("regression", "binary", "multiclass"))

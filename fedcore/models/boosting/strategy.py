@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import math
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
 from fedcore.models.boosting import bins
-from fedcore.models.boosting.export import are_integers, to_xgboost
+from fedcore.models.boosting.export import to_xgboost
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.splits import SplitFinder
 from fedcore.models.boosting.task import summary_reply
 from fedcore.models.boosting.trees import join_nodes, new_nodes
 from fedcore.models.categories import SALTS, decode_categories, table_shape
 from fedcore.strategy import Done, Replies, Request, Strategy, StrategyContext, StrategyError
+from fedcore.tables.categories import sort_categories
+from fedcore.tables.encoding import DESCRIPTION, ModelDescription
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
 
@@ -133,10 +134,10 @@ class Boosting(Strategy):
         if found is None:
             raise StrategyError("the sites' categories cannot be decoded; check that all sites run the same version of FedCore")
         for position, column in enumerate(options.named):
-            names = sorted(name for own, name in found if own == position)
+            names = sort_categories(name for own, name in found if own == position)
             if not names:
                 raise StrategyError(f"column {column!r} has no value at any site; remove it from categorical and features")
-            state["categories"][column] = sorted(names, key=int) if are_integers(names) else names
+            state["categories"][column] = names
         if options.objective != "regression":
             classes = state["categories"][options.target]
             if len(classes) < 2 or (options.objective == "binary" and len(classes) > 2):
@@ -169,9 +170,11 @@ class Boosting(Strategy):
         else:
             logs = np.log(state["target"])
             base, bound, min_gain = logs[1:] - logs[0] if options.objective == "binary" else logs - logs.mean(), rows, _MIN_GAIN
-        description = {"objective": options.objective, "target": options.target, "features": options.features, "categories": categories}
+        description = ModelDescription(
+            kind="boosting", objective=options.objective, target=options.target, features=options.features, categories=categories
+        )
         subset_bytes = max((len(categories[name]) for name in options.categorical), default=0) // 8 + 1
-        model = {"description": np.frombuffer(json.dumps(description).encode(), np.uint8), "base": base.astype(np.float32)}
+        model = {DESCRIPTION: description.to_tensor(), "base": base.astype(np.float32)}
         return self._begin_iteration(
             {
                 "method": "histograms",
@@ -231,7 +234,8 @@ class Boosting(Strategy):
         self.context.metrics["trees"] = len(model["ends"])
         if len(model["ends"]) < self._trees:
             return self._begin_iteration(state)
-        return Done(model, f"grew {len(model['ends']) * len(model['base'])} trees")
+        warnings = ModelDescription.from_tensor(model[DESCRIPTION]).describe_lookalikes()
+        return Done(model, "; ".join([f"grew {len(model['ends']) * len(model['base'])} trees", *warnings]))
 
 
 def _widths(edges: NDArray[np.float32]) -> NDArray[np.int64]:

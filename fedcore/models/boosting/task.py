@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
-from fedcore import metrics
 from fedcore.models.boosting import bins
 from fedcore.models.boosting.options import BoostingOptions
-from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations, read_description
+from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
+from fedcore.models.objectives import log_probabilities, score_margins
 from fedcore.tables import as_categories, read_table, site_table
+from fedcore.tables.encoding import DESCRIPTION, ModelDescription, TableEncoding
 from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.errors import DeclinedError, TaskSetupError
+from fedcore.tasks.errors import DeclinedError, TableError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.methods import client_method
 from fedcore.tasks.task import Evaluated
 
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.tasks.task import Context, Weights, Work
-
-_MAX_AUC_CLASSES = 64
 
 
 @discloses(lambda parameters: BoostingOptions.parse(parameters).disclosure)
@@ -67,8 +66,11 @@ class BoostingTask:
         held_out = len(known) if context.evaluate_only else int(options.validation_fraction * len(known))
         order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known)
         self._validation, self._training = (
-            _Rows({name: column[np.sort(part)] for name, column in columns.items()}, options) for part in np.split(order, [held_out])
+            _Rows(table[part, list(columns)], {name: column[part] for name, column in columns.items()}, options)
+            for part in map(np.sort, np.split(order, [held_out]))
         )
+        # At a site that trains, a rare category may be among the held-out rows only, which is no mistake.
+        self._refuses_unknown = context.evaluate_only and options.unknown_categories == "error"
 
     def samples(self) -> int:
         """Return the number of training rows."""
@@ -177,7 +179,7 @@ class BoostingTask:
         return {"histograms": np.ascontiguousarray(sums.T).reshape(-1, width, 2)}
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Evaluate a model on the validation rows. Rows of a class that no training row has are left out.
+        """Evaluate a model on the validation rows.
 
         Parameters
         ----------
@@ -188,22 +190,22 @@ class BoostingTask:
         -------
         Evaluated
             Pooled metrics. The number of samples is not masked, so it counts all validation rows, whichever classes the model has.
+
+        Raises
+        ------
+        TaskSetupError
+            A worker that only evaluates has a category or class that the model does not know, and ``unknownCategories`` is ``error``.
+            Otherwise, such a category counts as missing, and the rows of such a class are left out.
         """
         rows = self._validation
         with _checking():
             rows.follow(weights)
-        known = ~np.isnan(rows.target)
-        target, margins = rows.target[known], rows.margins[known]
+        if self._refuses_unknown:
+            rows.check_categories()
         if not len(rows):
             return Evaluated(0)
-        if self._options.objective == "regression":
-            errors = {"loss": metrics.mean((margins[:, 0] - target) ** 2), "rmse": metrics.rmse(target, margins)}
-            return Evaluated(len(rows), errors | {"r2": metrics.r2(target, margins)})
-        labels, logits = target.astype(np.int64), _log_probabilities(margins)
-        scores = {"loss": metrics.mean(-logits[np.arange(len(labels)), labels]), "accuracy": metrics.accuracy(labels, logits)}
-        if logits.shape[1] <= _MAX_AUC_CLASSES:
-            scores["roc_auc"] = metrics.roc_auc(labels, logits, from_logits=True)
-        return Evaluated(len(rows), scores)
+        known = ~np.isnan(rows.target)
+        return Evaluated(len(rows), score_margins(self._options.objective, rows.target[known], rows.margins[known]))
 
     def _count_names(self) -> Counter[tuple[int, str]]:
         columns = [self._training.columns[name] for name in self._options.named]
@@ -224,11 +226,11 @@ def summary_reply(options: BoostingOptions) -> Weights:
 class _Rows:
     """Training or validation rows, and their margins under the model that they last followed."""
 
-    def __init__(self, columns: dict[str, NDArray[Any]], options: BoostingOptions) -> None:
-        self.columns, self._options = columns, options
+    def __init__(self, table: pl.DataFrame, columns: dict[str, NDArray[Any]], options: BoostingOptions) -> None:
+        self._table, self.columns, self._options = table, columns, options
         self.features, self.target, self.margins = np.zeros((0, 0), np.float32), np.zeros(0, np.float32), np.zeros((0, 0))
         self._model: Weights = {}
-        self._categories: dict[str, list[str]] = {}
+        self._encoding = TableEncoding(features=options.features)
         self._bins: tuple[bytes, list[NDArray[np.int32]], int] | None = None
 
     def __len__(self) -> int:
@@ -238,30 +240,39 @@ class _Rows:
         """Bring the margins up to date. Only new trees are applied, unless the model does not continue the previous one."""
         before, self._model = self._model, {}
         continues = bool(before) and all(
-            np.array_equal(array, model[name] if name in {"description", "base"} else model[name][: len(array)])
+            np.array_equal(array, model[name] if name in {DESCRIPTION, "base"} else model[name][: len(array)])
             for name, array in before.items()
         )
         if not continues:
             self._start(model)
         for nodes in iterations(model, len(before["ends"]) if continues else 0):
             self.margins += nodes["value"][self.find_leaves(nodes, self._options.max_depth)]
-        self._model = {name: model[name].copy() for name in ("description", "base", "ends", *NODE_FIELDS)}
+        self._model = {name: model[name].copy() for name in (DESCRIPTION, "base", "ends", *NODE_FIELDS)}
 
     def _start(self, model: Weights) -> None:
         options, self._bins = self._options, None
-        self._categories = {name: list(read_description(model)["categories"][name]) for name in options.named}
-        _require(all(len(names) <= options.max_bins for names in self._categories.values()))
-        _require(model["base"].shape == (len(self._categories[options.target]) if options.objective == "multiclass" else 1,))
-        encoded = dict(self.columns)
-        for name, names in self._categories.items():
-            codes = {category: code for code, category in enumerate(names)}
-            encoded[name] = np.array([codes.get(value, math.nan) for value in self.columns[name]], np.float32)
-        self.features, self.target = np.column_stack([encoded[name] for name in options.features]), encoded[options.target]
+        description = ModelDescription.from_tensor(model[DESCRIPTION])
+        _require((description.objective, description.target, description.features) == (options.objective, options.target, options.features))
+        categories = description.categories
+        _require(set(categories) == set(options.named) and all(len(names) <= options.max_bins for names in categories.values()))
+        _require(options.objective != "binary" or len(categories[options.target]) == 2)
+        _require(model["base"].shape == (len(categories[options.target]) if options.objective == "multiclass" else 1,))
+        self._encoding = TableEncoding(features=options.features, categories=categories)
+        self.features = self._encoding.ordinal(self._table, "missing")
+        self.target = self._encoding.encode_column(self._table[options.target], "missing")
         self.margins = np.tile(model["base"].astype(np.float64), (len(self), 1))
+
+    def check_categories(self) -> None:
+        """Raise `TaskRefusedError` if the model does not know a category of these rows."""
+        try:
+            for name in self._options.named:
+                self._encoding.encode_column(self._table[name])
+        except TableError as error:
+            raise TaskRefusedError(error.message, error.detail) from None
 
     def find_leaves(self, nodes: Weights, max_depth: int) -> NDArray[np.intp]:
         """Check a table of nodes, and return each row's leaves."""
-        categories = np.array([len(self._categories.get(name, ())) for name in self._options.features])
+        categories = np.array([len(self._encoding.categories.get(name, ())) for name in self._options.features])
         _require(is_valid(nodes, categories, self.margins.shape[1], max_depth))
         return find_leaves(nodes, self.features, self.margins.shape[1])
 
@@ -282,17 +293,11 @@ class _Rows:
         target = self.target[:, None]
         if self._options.objective == "regression":
             return np.stack([self.margins - target, np.ones_like(self.margins)], axis=-1)
-        probabilities = np.exp(_log_probabilities(self.margins))
+        probabilities = np.exp(log_probabilities(self.margins))
         gradients, hessians = probabilities - (target == np.arange(probabilities.shape[1])), probabilities * (1 - probabilities)
         if self._options.objective == "binary":
             return np.stack([gradients, hessians], axis=-1)[:, 1:]
         return np.stack([gradients, 2 * hessians], axis=-1)  # twice the diagonal bounds the full Hessian
-
-
-def _log_probabilities(margins: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return a column for each class. A single margin is that of the second class."""
-    logits = np.hstack([np.zeros_like(margins), margins]) if margins.shape[1] == 1 else margins
-    return np.asarray(logits - np.logaddexp.reduce(logits, axis=1, keepdims=True))
 
 
 def _read_column(table: pl.DataFrame, name: str, options: BoostingOptions) -> NDArray[Any]:
@@ -313,7 +318,7 @@ def _read_column(table: pl.DataFrame, name: str, options: BoostingOptions) -> ND
     if not (column.dtype.is_numeric() or column.dtype == pl.Boolean or column.null_count() == len(column)):
         advice = "use another objective" if name == options.target else "list it in the parameter categorical"
         raise TaskSetupError(f"column {name!r} has values that are not numbers; {advice}, or declare the table's missing-value codes")
-    values = column.cast(pl.Float64).cast(pl.Float32).to_numpy()
+    values = TableEncoding(features=(name,)).encode_column(column)
     if (np.abs(values) >= np.finfo(np.float32).max).any():
         raise TaskSetupError(f"column {name!r} has values that are infinite or too large for float32")
     return values

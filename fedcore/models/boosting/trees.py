@@ -4,7 +4,7 @@ The trees of one boosting iteration, one for each output, share a table of nodes
 tables of all iterations one after the other, and these arrays:
 
 =============== ================== =========================================================================================
-``description`` uint8 (bytes,)     JSON with ``objective``, ``target``, ``features``, and ``categories`` by column
+``description`` uint8 (bytes,)     a `fedcore.tables.encoding.ModelDescription` as JSON
 ``base``        float32 (outputs,) the margins before the first tree
 ``ends``        int64 (iterations,) where each table ends
 =============== ================== =========================================================================================
@@ -14,7 +14,6 @@ A row of features is float32, with the position of each category in its column's
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -46,11 +45,6 @@ def new_nodes(count: int, subset_bytes: int) -> Weights:
 def join_nodes(first: Weights, second: Weights) -> Weights:
     """Concatenate two tables of nodes, with the shapes and dtypes of `new_nodes`."""
     return {name: np.concatenate([first[name], second[name]]) for name in NODE_FIELDS}
-
-
-def read_description(model: Weights) -> dict[str, Any]:
-    """Return the description of a model, whose shapes and dtypes are in the module's docstring."""
-    return dict(json.loads(model["description"].tobytes()))
 
 
 def iterations(model: Weights, first: int = 0) -> Iterator[Weights]:

@@ -4,14 +4,18 @@ A job names ``fedcore.models.regression:task`` and ``fedcore.models.regression:s
 
 ============== =============================================================
 `settings`     the job's parameters
-`formula`      the grammar of formulas, and design matrices
+`formula`      the grammar of formulas
+`features`     from a table to the design matrix and to predictions
 `rows`         a site's complete rows, and its disclosure thresholds
 `leverage`     declines sums that one person dominates
 `site`         the methods that a site answers
-`likelihoods`  their arithmetic
-`categories`   the union of the sites' categories, from sums
+`site_model`   the model on a site's rows
+`likelihoods`  its arithmetic
+`diagnostics`  the sums that a site gives after the fit
+`evaluation`   the task of a job that only evaluates
 `analysis`     the first step of both strategies
 `newton`       linear, logistic, Poisson and Cox regression
+`results`      their standard errors, tests and files
 `kaplan_meier` survival curves and the log-rank test
 `plots`        the forest plot and the curves
 ============== =============================================================
@@ -21,6 +25,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore.models.regression.evaluation import RegressionEvaluator
 from fedcore.models.regression.kaplan_meier import KaplanMeier
 from fedcore.models.regression.newton import Regression
 from fedcore.models.regression.settings import read_settings
@@ -39,7 +44,7 @@ __all__ = ["strategy", "task"]
 
 @discloses(lambda parameters: read_settings(parameters).disclosure)
 @checked_by(lambda context: read_settings(context.parameters))
-def task(context: Context) -> RegressionTask:
+def task(context: Context) -> RegressionTask | RegressionEvaluator:
     """Create the task for this worker's table. If the site's release log finds a risk, wait for approval.
 
     Parameters
@@ -50,7 +55,8 @@ def task(context: Context) -> RegressionTask:
     Returns
     -------
     Task
-        It answers the requests of `strategy` with sums over the table's rows.
+        It answers the requests of `strategy` with sums over the table's rows. On a worker that only evaluates, it evaluates a fitted
+        model on all complete rows.
 
     Raises
     ------
@@ -59,7 +65,8 @@ def task(context: Context) -> RegressionTask:
     ValueError
         The table cannot be read, or the rules of the site's dataset do not allow the analysis.
     """
-    return RegressionTask(read_table(site_table(context)), context)
+    table = read_table(site_table(context))
+    return RegressionEvaluator(table, context) if context.evaluate_only else RegressionTask(table, context)
 
 
 def strategy(context: StrategyContext) -> Strategy:

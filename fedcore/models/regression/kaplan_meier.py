@@ -21,11 +21,12 @@ class KaplanMeier(PooledAnalysis):
     """Estimates a survival curve for each group, as if all times were rounded up to the end of their bin.
 
     Its result has ``times`` of shape (bins,) and ``survival`` of shape (groups, bins). The confidence intervals use Greenwood's variance
-    on the log(-log) scale.
+    on the log(-log) scale. That of the median has the times at which they include one half.
 
     References
     ----------
     Kalbfleisch and Prentice, The Statistical Analysis of Failure Time Data, 2nd edition, 2002, sections 1.4 and 1.5.
+    Brookmeyer and Crowley, A Confidence Interval for the Median Survival Time, Biometrics 38, 1982.
     """
 
     part = "curves"
@@ -55,19 +56,29 @@ class KaplanMeier(PooledAnalysis):
         }
         head = ("group", "time", "at_risk", "events", "censored", "survival", "ci_low", "ci_high")
         files["survival.csv"] = as_csv(head, ([group, *row] for group, rows in curves.items() for row in rows))
-        medians = [next(iter(times[curve <= 0.5 + 1e-12].tolist()), None) for curve in survival]
-        summary = zip(groups, at_risk[:, 0].tolist(), events.sum(1).tolist(), medians, strict=True)
-        files["groups.csv"] = as_csv(("group", "rows", "events", "median_survival"), summary)
+        # The interval of a survival of 0 is undefined, so it cannot bound the median.
+        bands = (survival, np.where(survival > 0, low, np.nan), np.where(survival > 0, high, np.nan))
+        medians = ([_median(times, curve) for curve in band] for band in bands)
+        summary = zip(groups, at_risk[:, 0].tolist(), events.sum(1).tolist(), *medians, strict=True)
+        files["groups.csv"] = as_csv(("group", "rows", "events", "median_survival", "median_ci_low", "median_ci_high"), summary)
         if test := _log_rank(at_risk.astype(float), events.astype(float)):
             files["log_rank_test.csv"] = as_csv(("chi_squared", "degrees_of_freedom", "p_value"), [test])
         assert self.formula.time is not None
-        points = {group: [(row[0], *row[-3:]) for row in rows] for group, rows in curves.items()}
+        points = {group: [(row[0], *row[-3:], row[1]) for row in rows] for group, rows in curves.items()}
         files["survival_curves.svg"] = survival_plot(f"Survival ({100 * self.confidence:g}% CI)", self.formula.time.name, points)
         message = f"survival curves of {totals['rows']} rows with {count(int(events.sum()), 'event')} at {count(totals['sites'], 'site')}"
-        return Done({"times": times, "survival": survival}, f"{message}; {totals['dropped']} with missing values dropped", evaluate=False)
+        message += f"; {totals['dropped']} with missing values dropped"
+        message += f"; {totals['left_out']} outside the subset" if self.formula.subset else ""
+        return Done({"times": times, "survival": survival}, self.warn(message, state["warnings"]), evaluate=False)
 
     def _groups(self, state: Any) -> list[str]:
         return [f"{self.formula.predictors[0].name}[{level}]" for level in state["levels"][0]] if state["levels"] else ["all"]
+
+
+def _median(times: Floats, curve: Floats) -> float | None:
+    """Return when a curve reaches one half. If it stays exactly there before it falls further, take the middle, as R does."""
+    reached, passed = times[curve < 0.5 + 1e-10], times[curve < 0.5 - 1e-10]
+    return float(np.mean([reached[0], *passed[:1]])) if len(reached) else None
 
 
 def _log_rank(at_risk: Floats, events: Floats) -> tuple[float, int, float] | None:

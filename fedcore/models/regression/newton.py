@@ -8,16 +8,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore._util.text import count, first_names
-from fedcore.models.regression.analysis import PooledAnalysis, as_csv
-from fedcore.models.regression.plots import forest_plot
-from fedcore.strategy import Done, StrategyError
+from fedcore.models.regression.analysis import PooledAnalysis
+from fedcore.models.regression.diagnostics import blank_sums, plan_rounds
+from fedcore.models.regression.likelihoods import invert, unpack
+from fedcore.models.regression.results import FitResults
+from fedcore.strategy import StrategyError
 
 if TYPE_CHECKING:
     from fedcore.models.regression.likelihoods import Floats
     from fedcore.strategy import Replies
     from fedcore.tasks.task import Weights
 
-_RATIOS = {"logistic": "odds_ratio", "poisson": "rate_ratio", "cox": "hazard_ratio"}
 _CONVERGED = 1e-20
 """Squared length of the last step, in standard errors."""
 _ROUNDING = 1e-14
@@ -31,7 +32,10 @@ _COLLINEAR = 1e-10
 
 
 class Regression(PooledAnalysis):
-    """Fits a linear, logistic, Poisson or Cox model. Its result has ``coefficients`` and, without a penalty, their ``covariance``.
+    """Fits a linear, logistic, Poisson or Cox model.
+
+    Its result has ``coefficients``, ``description`` and, without a penalty,
+    ``covariance``.
 
     The sites center the columns at their pooled means, which keeps the equations well conditioned. A step that lowers the likelihood is
     halved.
@@ -40,18 +44,27 @@ class Regression(PooledAnalysis):
     part = "fit"
 
     def ask(self, state: Any) -> tuple[str, Weights, Weights]:
-        """Ask for the column sums once, and then for derivatives. `RegressionTask` gives the shapes and dtypes."""
+        """Ask for the column sums once, then for derivatives, then for diagnostics. `RegressionTask` gives the shapes and dtypes."""
         if "point" not in state:
             state["names"] = self._names(state["levels"])
             return "column_sums", {}, dict.fromkeys(("sums", "squares"), np.zeros(len(state["names"]) + 2))
-        size = len(state["names"])
+        size, weights = len(state["names"]), {"coefficients": state["point"], "center": state["center"]}
+        if "pending" in state:
+            return "derivatives", weights, {key: blank for name in state["pending"][0] for key, blank in blank_sums(name, size).items()}
         reply: Weights = {"likelihood": np.zeros(1), "gradient": np.zeros(size), "information": np.zeros(size * (size + 1) // 2)}
-        return "derivatives", {"coefficients": state["point"], "center": state["center"]}, reply | {"overflows": np.zeros(1, np.int64)}
+        return "derivatives", weights, reply | {"overflows": np.zeros(1, np.int64)}
 
     def advance(self, state: Any, replies: Replies) -> Any:
-        """Take one step."""
+        """Take one step. After the last one, ``pending`` has the diagnostics of each remaining round."""
         if "point" not in state:
             return state | self._first_point(state, replies)
+        if "pending" in state:
+            state |= {"pending": state["pending"][1:], "sums": state["sums"] | dict(replies)}
+        else:
+            state = self._step(state, replies)
+        return FitResults(self, state).write() if state.get("pending") == [] else state
+
+    def _step(self, state: Any, replies: Replies) -> Any:
         point, last, size = state["point"], state["last"], len(state["names"])
         penalty = np.full(size, self.ridge)
         penalty[: state["has_intercept"]] = 0
@@ -63,13 +76,11 @@ class Regression(PooledAnalysis):
             if replies["overflows"][0] and self.settings.model == "cox" and state["iterations"] > 5:
                 raise self._separation(state, last["step"])  # step by step, the risks have grown further apart than floats can hold
             return state | {"point": (point + last["point"]) / 2}
-        information = np.zeros((size, size))
-        information[np.triu_indices(size)] = replies["information"]
-        information += np.triu(information, 1).T + np.diag(penalty)
+        information = unpack(replies["information"], size) + np.diag(penalty)
         if not last:
             _check_rank(information, state["squares"], state["names"], is_cox=self.settings.model == "cox")
             state |= {"first_information": information, "first_likelihood": likelihood}
-        if (inverse := _invert(information)) is None:
+        if (inverse := invert(information)) is None:
             raise self._separation(state, last["step"])
         gradient = replies["gradient"] - penalty * point
         step = inverse @ gradient
@@ -83,14 +94,15 @@ class Regression(PooledAnalysis):
         else:
             is_done = gain < _CONVERGED or bool(last and last["gain"] / 2 < gain < _ROUNDING)
         if is_done:
-            return self._conclude(state, point + step, inverse, likelihood)
+            pending = [] if self.ridge else plan_rounds(self.settings.diagnostics, size)
+            return state | {"point": point + step, "inverse": inverse, "likelihood": likelihood, "pending": pending, "sums": {}}
         if self.settings.model == "poisson":
             step *= _POISSON_STEPS.get(state["iterations"], 1)
         return state | {"point": point + step, "last": {"point": point, "objective": objective, "step": step, "gain": gain, "move": move}}
 
     def _names(self, levels: Any) -> list[str]:
         try:
-            return self.formula.design([np.zeros(1, int)] * len(levels), levels, 1)[0]
+            return [parameter.name for parameter in self.formula.parameters(levels)]
         except ValueError as error:
             raise StrategyError(str(error)) from None
 
@@ -121,69 +133,6 @@ class Regression(PooledAnalysis):
             f"separation by {first_names(names, 5)}: the outcome of some rows is predicted perfectly, so the estimates are infinite; "
             "remove the term, merge categories, or set the strategy's parameter ridge"
         )
-
-    def _conclude(self, state: Any, point: Floats, inverse: Floats, likelihood: float) -> Done:
-        from scipy.special import ndtr, ndtri, stdtr, stdtrit
-
-        model, names, totals = self.settings.model, state["names"], state["totals"]
-        rows, size, tail = totals["rows"], len(names), (1 + self.confidence) / 2
-        uncenter = np.eye(size)
-        uncenter[0] -= state["center"] * state["has_intercept"]
-        coefficients, covariance = uncenter @ point, uncenter @ inverse @ uncenter.T
-        facts = {"model": model, "outcome": self.formula.outcome.name, "sites": totals["sites"], "rows": rows}
-        facts["rows with missing values, dropped"] = totals["dropped"]
-        facts |= {} if model == "linear" else {"events": round(state["events"])}
-        for variable, levels in zip(self.formula.predictors, state["levels"], strict=True):
-            facts |= {f"reference of {variable.name}": f"{variable.name}[{levels[0]}]"} if levels else {}
-        table, weights = {"coefficient": coefficients}, {"coefficients": coefficients}
-        if self.ridge:  # penalized estimates are biased, so the usual intervals and tests would be wrong
-            facts["ridge penalty"] = self.ridge
-        else:
-            if model == "linear":
-                if likelihood >= 1e-24 * state["first_likelihood"]:
-                    raise StrategyError(f"the terms determine {self.formula.outcome.name} exactly; is the outcome among them?")
-                variance = -2 * likelihood / (rows - size)
-                covariance *= variance
-                facts["residual standard deviation"] = math.sqrt(variance)
-                facts |= {} if self.formula.offsets else {"R squared": 1 - likelihood / state["first_likelihood"]}
-                likelihood = -rows / 2 * (math.log(-4 * math.pi * likelihood / rows) + 1)
-            errors = np.sqrt(np.diag(covariance))
-            score = -np.abs(coefficients / errors)
-            quantile, p = (stdtrit(rows - size, tail), stdtr(rows - size, score)) if model == "linear" else (ndtri(tail), ndtr(score))
-            table |= {"std_error": errors, "ci_low": coefficients - quantile * errors, "ci_high": coefficients + quantile * errors}
-            table["p_value"], weights["covariance"] = 2 * p, covariance
-            facts |= {"log-likelihood": likelihood, "AIC": 2 * size - 2 * likelihood, "confidence level": self.confidence}
-        self._write(state, table)
-        self.context.files["fit.csv"] = as_csv(("quantity", "value"), facts.items())
-        iterations = count(state["iterations"], "iteration")
-        return Done(weights, f"{model} model of {rows} rows at {count(totals['sites'], 'site')}, converged in {iterations}", evaluate=False)
-
-    def _write(self, state: Any, table: dict[str, Floats]) -> None:
-        names, ratio, first = state["names"], _RATIOS.get(self.settings.model), state["has_intercept"]
-        shown = np.array([table.get(name, table["coefficient"]) for name in ("coefficient", "ci_low", "ci_high")])
-        if ratio:
-            with np.errstate(over="ignore"):
-                ratios = zip((ratio, "ratio_ci_low", "ratio_ci_high"), np.exp(shown[: 1 if self.ridge else 3]), strict=False)
-            table = table | dict(ratios)
-        self.context.files["coefficients.csv"] = as_csv(
-            ("term", *table), zip(names, *(one.tolist() for one in table.values()), strict=True)
-        )
-        if names[first:]:
-            title = (ratio or "coefficient").replace("_", " ").capitalize()
-            title += "" if self.ridge else f" ({100 * self.confidence:g}% CI)"
-            self.context.files["forest_plot.svg"] = forest_plot(title, names[first:], shown.T[first:].tolist(), as_ratios=bool(ratio))
-
-
-def _invert(information: Floats) -> Floats | None:
-    """Return the inverse, or None if the matrix is not positive definite."""
-    if (np.diag(information) <= 0).any():
-        return None
-    scale = np.sqrt(np.diag(information))
-    try:
-        root: Floats = np.linalg.inv(np.linalg.cholesky(information / scale / scale[:, None])) / scale
-    except np.linalg.LinAlgError:
-        return None
-    return root.T @ root
 
 
 def _check_rank(information: Floats, squares: Floats, names: list[str], *, is_cox: bool) -> None:

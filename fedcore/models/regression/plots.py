@@ -47,9 +47,19 @@ def forest_plot(title: str, names: Sequence[str], estimates: Sequence[Sequence[f
 
 
 def survival_plot(title: str, time_name: str, curves: Mapping[str, Sequence[Sequence[float]]]) -> str:
-    """Draw step functions with confidence bands. Each point of a curve has a time, the survival, and its lower and upper limit."""
-    left, right, top, bottom = 44, _WIDTH - 20, 40, 280
-    end = max(points[-1][0] for points in curves.values())
+    """Draw step functions with confidence bands, above the numbers at risk.
+
+    Each point of a curve has a time, the survival, its lower and upper limit, and the number at risk.
+    """
+    left, right, top, bottom = 44, _WIDTH - 30, 40, 280
+    times = [point[0] for point in max(curves.values(), key=len)]
+    end = times[-1] or 1.0
+    # Between the ends of two bins, the number at risk is not known.
+    ticks = [float(f"{tick:.12g}") for tick in _ticks(0, end)]
+    if not set(ticks) <= set(times):
+        ticks = times[:: math.ceil(len(times) / 7)]
+        if len(ticks) > 2 and ticks[-1] - ticks[-2] < end / 12:
+            ticks.pop()
 
     def place(time: float, share: float) -> tuple[float, float]:
         return left + (right - left) * time / end, bottom - (bottom - top) * share
@@ -62,20 +72,22 @@ def survival_plot(title: str, time_name: str, curves: Mapping[str, Sequence[Sequ
             before = point[column]
         return path
 
-    parts = [_text((left + right) / 2, bottom + 36, time_name, "middle")]
+    parts = [_text((left + right) / 2, bottom + 36, time_name, "middle"), _text(8, bottom + 54, "Number at risk")]
     for share in (0, 0.25, 0.5, 0.75, 1):
         parts.append(_line([place(0, share), place(end, share)], _PALE if share else _GRAY))
         parts.append(_text(left - 6, place(0, share)[1] + 4, f"{share:g}", "end"))
-    parts += [_text(place(tick, 0)[0], bottom + 18, f"{tick:g}", "middle") for tick in _ticks(0, end)]
+    parts += [_text(place(tick, 0)[0], bottom + 18, f"{tick:g}", "middle") for tick in ticks]
     for index, (name, points) in enumerate(curves.items()):
-        color, dash, y = _COLORS[index % len(_COLORS)], _DASHES[index % len(_DASHES)], bottom + 56 + 18 * index
+        color, dash, y = _COLORS[index % len(_COLORS)], _DASHES[index % len(_DASHES)], bottom + 70 + 38 * index
         parts.append(f'<polygon points="{_points(steps(points, 2) + steps(points, 3)[::-1])}" fill="{color}" opacity="0.15"/>')
         parts += [
             _line(steps(points, 1), color, 2, dash),
             _line([(left, y), (left + 30, y)], color, 2, dash),
             _text(left + 38, y + 4, name),
         ]
-    return _svg(title, bottom + 54 + 18 * len(curves), parts)
+        at_risk = {point[0]: point[4] for point in points}
+        parts += [_text(place(tick, 0)[0], y + 21, str(at_risk.get(tick, 0)), "middle") for tick in ticks]
+    return _svg(title, bottom + 66 + 38 * len(curves), parts)
 
 
 def _ticks(low: float, high: float) -> list[float]:

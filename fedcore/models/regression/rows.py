@@ -8,31 +8,47 @@ from __future__ import annotations
 
 import hmac
 import itertools
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.models.regression.features import (
+    CONDITIONS,
+    compute_numbers,
+    compute_variable,
+    design_matrix,
+    encode,
+    evaluate,
+    name_categories,
+    read_columns,
+)
 from fedcore.models.regression.formula import MAX_CATEGORY_BYTES, MAX_PARAMETERS
 from fedcore.models.regression.leverage import ColumnSpace
 from fedcore.tables.statistics.summary import count_holders, identify_people
-from fedcore.tasks.errors import DeclinedError
+from fedcore.tasks.errors import DeclinedError, TableError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     import polars as pl
     from numpy.typing import NDArray
 
     from fedcore.models.regression.formula import FormulaVariable, Levels, ModelFormula
+    from fedcore.tables.categories import Treatment
     from fedcore.tasks.task import DatasetRules
 
 MAX_LEVELS = 40
 """Maximum number of categories of a factor, and of strata, at a site with a policy."""
+TIME_TOLERANCE = 2.0**-26
+"""Times that differ by less than this share of a typical time are equal, as in R's ``survival::aeqSurv``."""
 
 
 class CompleteRows:
-    """The variables of a formula, in the rows that have all its columns. Each is an array of shape (count,): float64, or strings.
+    """The variables of a formula, in the rows of its subset that have all its columns.
 
+    Each is an array of shape (count,): float64, or strings. ``within`` narrows the subset, as bool with a value for each row of the table.
     All thresholds count people. A worker without a policy trusts the organizer, and leaves out the checks against attacks.
 
     Raises
@@ -41,16 +57,38 @@ class CompleteRows:
         The table does not fit the formula, or the rows are below a threshold. The message names columns, but no values.
     """
 
-    def __init__(self, table: pl.DataFrame, formula: ModelFormula, model: str, limits: DatasetRules, *, has_policy: bool) -> None:
-        self._formula, self._model, self._limits = formula, model, limits
+    def __init__(
+        self,
+        table: pl.DataFrame,
+        formula: ModelFormula,
+        model: str,
+        limits: DatasetRules,
+        *,
+        has_policy: bool,
+        within: NDArray[np.bool_] | None = None,
+    ) -> None:
+        self._formula, self._model, self._limits, self._has_policy = formula, model, limits, has_policy
+        self.has_intercept = formula.time is None and [] in formula.terms()
         self.is_guarded = has_policy and limits.min_category_count > 1
         """Whether no person may dominate a sum. A site that allows categories of one person has given that up."""
-        self._columns, self.is_complete = _read_columns(table, formula.columns())
-        self.people = identify_people(table, limits.person)[self.is_complete]
+        with _declining():
+            self._columns, is_complete = read_columns(table, formula.columns())
+            self.people = identify_people(table, limits.person)[is_complete]
+        if not is_complete.any():
+            empty = [name for name in formula.columns() if not table[name].count()]
+            raise DeclinedError(f"the column {empty[0]} has no values" if empty else "no row has all columns of the formula")
+        is_chosen = self._choose(np.ones(len(self.people), bool) if within is None else within[is_complete])
+        self.is_used = is_complete.copy()
+        self.is_used[is_complete] = is_chosen
+        self.left_out = np.flatnonzero(is_complete & ~self.is_used)
+        """The numbers of the complete rows that are not in the subset."""
+        self.dropped = int((~is_complete).sum())
+        # A comparison of the subset is usually true in all its rows, so it is judged before they are chosen.
+        outcomes = {one.expression: self._evaluate(one) for one in (formula.subset.comparisons if formula.subset else ())}
+        self._columns, self.people = {name: values[is_chosen] for name, values in self._columns.items()}, self.people[is_chosen]
         self.outcome = self._numbers(formula.outcome)
         self.count = len(self.outcome)
-        self.dropped = len(table) - self.count
-        self.time = np.zeros(self.count) if formula.time is None else self._numbers(formula.time)
+        self.time = np.zeros(self.count) if formula.time is None else _merge_times(self._numbers(formula.time))
         self.offset = sum(map(self._numbers, formula.offsets), np.zeros(self.count))
         self.predictors = [self._values(variable) for variable in formula.predictors]
         self.levels: Levels = [np.unique(values).tolist() if values.dtype.kind == "U" else None for values in self.predictors]
@@ -64,36 +102,54 @@ class CompleteRows:
         if has_policy and len(self._strata) > MAX_LEVELS:
             raise DeclinedError(f"there are more than {MAX_LEVELS} strata")
         self._check_counts(model)
+        compared = [outcomes[one.expression] if one.expression in outcomes else self._evaluate(one) for one in formula.comparisons()]
+        self.is_constant = np.array([[not values.any(), values.all()] for values in compared], np.int64).reshape(-1, 2)
+        """For each comparison: whether it is never true, and whether it is always true."""
+        if len(self.left_out):
+            with _declining():
+                formula.parameters(self.levels)  # so that its errors are not blamed on the other rows
+            try:
+                others = _LeftOutRows(table[self.left_out], replace(formula, subset=None), model, limits, has_policy=has_policy)
+                if model != "kaplan-meier":
+                    others.design(others.levels)
+            except DeclinedError as error:
+                raise DeclinedError(f"among the rows that are left out, {error}") from None
 
     def checksum(self, key: bytes) -> int:
         """Return 24 bits that show whether the rows have changed, in any order. Without a secret key, they confirm a guess of the rows."""
         order = np.lexsort(list(self._columns.values()))
         return int.from_bytes(hmac.digest(key, b"".join(values[order].tobytes() for values in self._columns.values()), "sha256")[:3])
 
-    def subgroups(self) -> list[tuple[str, NDArray[np.bool_]]]:
-        """Return the rows on each side of the formula's comparisons, as bool of shape (count,), with the name of the variable."""
-        steps = self._steps(self._formula.variables())
-        return [(name, values == side) for name, values in steps if np.isin(values, (0, 1)).all() for side in (0, 1)]
+    def subgroups(self) -> list[tuple[str, NDArray[np.intp]]]:
+        """Return the table's rows on each side of the comparisons and of the subset: a name, and integers of shape (members,)."""
+        steps, used = self._steps(self._formula.variables()), np.flatnonzero(self.is_used)
+        sides = [(name, used[values == side]) for name, values in steps if np.isin(values, (0, 1)).all() for side in (0, 1)]
+        return sides + ([("the subset", used), ("the subset", self.left_out)] if len(self.left_out) else [])
 
     def summed(self, design: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the design, the outcome and the offset, as float64 of shape (count, parameters + 2). Poisson's offset is the exposure."""
         return np.column_stack([design, self.outcome, np.exp(self.offset.clip(max=200)) if self._model == "poisson" else self.offset])
 
-    def codes(self, levels: Any) -> list[NDArray[Any]]:
+    def codes(self, levels: Any, unknown: Treatment = "error") -> list[NDArray[Any]]:
         """Return the predictors, of shape (count,): float64, or integer indexes into ``levels``, which comes from the coordinator."""
-        if not isinstance(levels, list) or len(levels) != len(self.levels) or not all(map(_includes, levels, self.levels)):
-            raise DeclinedError("the categories in the request do not include those of this site; has its table changed?")
-        return [
-            values if known is None else np.argsort(known)[np.searchsorted(np.sort(known), values)]
-            for values, known in zip(self.predictors, levels, strict=True)
-        ]
+        if not are_levels(levels, self._formula):
+            raise DeclinedError("the request is malformed")
+        codes: list[NDArray[Any]] = []
+        for variable, own, known in zip(self._formula.predictors, self.levels, levels, strict=True):
+            if self._has_policy and (own is None) != (known is None):  # the thresholds were checked for the site's own type
+                raise DeclinedError(
+                    f"{variable.name} is a {'number' if own is None else 'category'} here, but not in the model; declare the table's format"
+                )
+            with _declining():
+                codes.append(self._numbers(variable) if known is None else encode(variable.name, self._compute(variable), known, unknown))
+        return codes
 
     def design(self, levels: Any) -> NDArray[np.float64]:
         """Return the design matrix for these categories, as float64 of shape (count, parameters), if the thresholds allow it."""
-        try:
-            names, design = self._formula.design(self.codes(levels), levels, self.count)
-        except ValueError as error:
-            raise DeclinedError(str(error)) from None
+        codes = self.codes(levels)
+        with _declining():
+            parameters = self._formula.parameters(levels)
+        names, design = [one.name for one in parameters], design_matrix([one.factors for one in parameters], codes, self.count)
         if len(names) > (ratio := self._limits.max_parameter_ratio) * len(np.unique(self.people)):
             raise DeclinedError(f"too few people for {len(names)} parameters (maxParameterRatio is {ratio:g})")
         for name, column in zip(names, design.T, strict=True):
@@ -102,9 +158,22 @@ class CompleteRows:
             self._check_dominance(names, design)
         return design
 
+    def _choose(self, is_allowed: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Return which of the complete rows are in the subset."""
+        if (subset := self._formula.subset) is not None:
+            if not np.isin(values := self._numbers(subset), (0, 1)).all():
+                raise DeclinedError(f"the subset {subset.name} must be true or false; write a comparison")
+            if self.is_guarded:
+                steps = [step for _, step in self._steps([subset])]
+                ColumnSpace(np.column_stack([values, *steps]), self.people).check("the conditions of the subset")
+            is_allowed = is_allowed & (values == 1)
+        if not is_allowed.any():
+            raise DeclinedError("no complete row is in the subset")
+        return is_allowed
+
     def _steps(self, variables: Sequence[FormulaVariable]) -> list[tuple[str, NDArray[np.float64]]]:
         steps = {step.expression: step for variable in variables for step in variable.steps()}
-        return [(step.name, step.evaluate(self._columns).clip(-1e100, 1e100)) for step in steps.values()]
+        return [(step.name, self._evaluate(step).clip(-1e100, 1e100)) for step in steps.values()]
 
     def _check_dominance(self, names: list[str], design: NDArray[np.float64]) -> None:
         """Check the sums that do not depend on coefficients. Intermediate results count too, or adding a known column would hide them."""
@@ -125,25 +194,21 @@ class CompleteRows:
             if len(both := self.people[rows & others]) and (both == both[0]).all():
                 raise DeclinedError(f"{first.partition('[')[0]} and {second} together single out one person")
 
+    def _evaluate(self, variable: FormulaVariable) -> NDArray[Any]:
+        with _declining():
+            return evaluate(variable.name, variable.expression, self._columns)
+
+    def _compute(self, variable: FormulaVariable) -> NDArray[Any]:
+        with _declining():
+            return compute_variable(variable.name, variable.expression, self._columns)
+
     def _values(self, variable: FormulaVariable) -> NDArray[Any]:
-        try:
-            values = variable.evaluate(self._columns)
-        except ValueError as error:
-            raise DeclinedError(str(error)) from None
-        if values.dtype.kind == "U":
-            return values
-        if not (np.abs(values) < 1e100).all():
-            raise DeclinedError(f"{variable.name} is infinite or undefined in some rows")
-        if not variable.is_category:
-            return values
-        distinct, positions = np.unique(values + 0.0, return_inverse=True)  # -0.0 becomes 0.0
-        return np.array([repr(value).removesuffix(".0") for value in distinct.tolist()])[positions]
+        values = self._compute(variable)
+        return name_categories(values) if variable.is_category or values.dtype == bool else values
 
     def _numbers(self, variable: FormulaVariable) -> NDArray[np.float64]:
-        values = self._values(variable)
-        if values.dtype.kind == "U":
-            raise DeclinedError(f'{variable.name} is text, but must be a number; for an event, write {variable.name} == "VALUE"')
-        return values
+        with _declining():
+            return compute_numbers(variable.name, variable.expression, self._columns)
 
     def _cells(self, variables: Sequence[NDArray[Any]]) -> NDArray[np.intp]:
         """Return the index of each row's combination of values."""
@@ -198,33 +263,51 @@ class CompleteRows:
             raise DeclinedError(f"{subject} fewer than {self._limits.min_category_count} people (minCategoryCount)")
 
 
-def _includes(given: Any, own: list[str] | None) -> bool:
-    if own is None or not isinstance(given, list):
-        return given is own
-    is_valid = len(given) <= MAX_PARAMETERS and all(isinstance(one, str) and len(one) <= MAX_CATEGORY_BYTES for one in given)
-    return is_valid and len(set(given)) == len(given) and set(own) <= set(given)
+class _LeftOutRows(CompleteRows):
+    """The rows outside a subset. Their sums are the difference of two jobs, so they must meet the thresholds.
+
+    They need not be valid: the subset may exist to leave out negative times, or the logarithm of 0.
+    """
+
+    def _evaluate(self, variable: FormulaVariable) -> NDArray[Any]:
+        values = super()._evaluate(variable)
+        return np.where(np.abs(values) < 1e100, values, 0) if values.dtype.kind == "f" else values
+
+    def _compute(self, variable: FormulaVariable) -> NDArray[Any]:
+        values = self._evaluate(variable)
+        return values.astype(bool) if variable.expression[0] in CONDITIONS else values
+
+    def _numbers(self, variable: FormulaVariable) -> NDArray[np.float64]:
+        return np.asarray(self._evaluate(variable), np.float64)
+
+    def _check_values(self, model: str, max_levels: int) -> None:
+        pass
 
 
-def _read_columns(table: pl.DataFrame, names: list[str]) -> tuple[dict[str, NDArray[Any]], NDArray[np.bool_]]:
-    """Return these columns as float64 or strings, without the rows in which any is missing, and which rows remain."""
-    import polars as pl
+@contextmanager
+def _declining() -> Iterator[None]:
+    try:
+        yield
+    except TableError as error:
+        raise DeclinedError(error.message) from error  # only its detail has values
+    except ValueError as error:
+        raise DeclinedError(str(error)) from None
 
-    columns = []
-    for name in names:
-        if name not in table.columns:
-            raise DeclinedError(f"the table has no column {name}")
-        column = table[name]
-        if column.null_count() == len(column):
-            raise DeclinedError(f"the column {name} has no values")
-        if column.dtype.is_numeric() or column.dtype == pl.Boolean:
-            columns.append(column.cast(pl.Float64).fill_nan(None))
-        elif column.dtype in (pl.String, pl.Categorical, pl.Enum):
-            columns.append(column.cast(pl.String).str.strip_chars())
-        else:
-            raise DeclinedError(f"the column {name} has the type {column.dtype}; a formula needs numbers or text")
-    is_complete = np.logical_and.reduce([column.is_not_null().to_numpy() for column in columns])
-    complete = pl.DataFrame(columns).filter(is_complete)
-    if complete.is_empty():
-        raise DeclinedError("no row has all columns of the formula")
-    values = {column.name: np.array(column.to_list(), str) if column.dtype == pl.String else column.to_numpy() for column in complete}
-    return values, is_complete
+
+def _merge_times(times: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Replace times that differ only by rounding, such as 0.3 and 61.7 - 61.4, with the smallest of them."""
+    distinct, positions = np.unique(times, return_inverse=True)
+    tolerance = TIME_TOLERANCE * max(1, np.abs(distinct).mean())
+    is_first = np.diff(distinct, prepend=-np.inf) > tolerance
+    merged = distinct[is_first][np.cumsum(is_first) - 1]
+    return np.where(np.abs(merged) > tolerance, merged, 0)[positions]
+
+
+def are_levels(given: Any, formula: ModelFormula) -> bool:
+    """Return whether JSON from the coordinator has None, or a list of distinct categories, for each predictor."""
+
+    def is_valid(known: Any) -> bool:
+        is_text = isinstance(known, list) and all(isinstance(one, str) and len(one) <= MAX_CATEGORY_BYTES for one in known)
+        return is_text and 0 < len(set(known)) == len(known) <= MAX_PARAMETERS
+
+    return isinstance(given, list) and len(given) == len(formula.predictors) and all(known is None or is_valid(known) for known in given)

@@ -6,7 +6,8 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from fedcore.models.regression.formula import ModelFormula, parse_formula
+from fedcore.models.regression.formula import ModelFormula, parse_condition, parse_formula
+from fedcore.tables.categories import TREATMENTS
 from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
@@ -32,9 +33,26 @@ class RegressionSettings:
     formulas: dict[str, ModelFormula]
     """The formula of the regression as ``fit``, and that of the Kaplan-Meier curves as ``curves``. Either may be absent."""
     times: tuple[float, ...]
-    """The end of each time bin of the curves."""
+    """The end of each time bin of the curves. The first bin has only the time 0."""
     limits: DatasetRules
-    """The thresholds of workers without a policy."""
+    """The thresholds and the person column of workers without a policy."""
+    standard_errors: str
+    """``model``, ``robust`` or ``clustered``."""
+    has_heterogeneity: bool
+    drops_unknown: bool
+    """Whether an evaluation leaves out the rows with a category that the model does not know."""
+
+    @property
+    def diagnostics(self) -> list[str]:
+        """The names of the sums that a site gives after the fit."""
+        is_included = {
+            "score_products": self.standard_errors != "model",
+            "time_trend": self.model == "cox",
+            "time_curvature": self.model == "cox",
+            "dispersion": self.model == "poisson",
+            "own_fit": self.has_heterogeneity,
+        }
+        return [name for name, included in is_included.items() if included]
 
     @property
     def disclosure(self) -> Disclosure:
@@ -62,15 +80,24 @@ def read_settings(values: Mapping[str, str]) -> RegressionSettings:
             formulas["curves"] = replace(_as_groups(parse_formula(f"y ~ {group}")), outcome=formula.outcome, time=formula.time)
         except ValueError:
             raise InvalidParameterError("curves", group, "one variable that defines the groups, or 1 for a single curve") from None
+    if condition := parameters.text("subset", ""):
+        try:
+            formulas = {part: replace(one, subset=parse_condition(condition)) for part, one in formulas.items()}
+        except ValueError as error:
+            raise InvalidParameterError("subset", condition, 'a condition such as age >= 18 & ward != "burns"', str(error)) from None
+    errors = parameters.choice("standardErrors", "model", ("model", "robust", "clustered")) if "fit" in formulas else "model"
+    has_heterogeneity = "fit" in formulas and parameters.choice("heterogeneity", "false", ("false", "true")) == "true"
+    drops_unknown = "fit" in formulas and parameters.choice("unknownCategories", "error", TREATMENTS) == "missing"
     times = _read_times(parameters, values) if "curves" in formulas else ()
     limits = DatasetRules(
+        person=parameters.text("person", "") or None,
         min_count=1,
         min_category_count=parameters.integer("minCategoryCount", default.min_category_count, at_least=1),
         max_parameter_ratio=parameters.number("maxParameterRatio", default.max_parameter_ratio, above=0),
     )
     parameters.text("table", "")
     parameters.finish()
-    return RegressionSettings(model, formulas, times, limits)
+    return RegressionSettings(model, formulas, times, limits, errors, has_heterogeneity, drops_unknown)
 
 
 def _check_formula(formula: ModelFormula, model: str, *, is_survival: bool) -> None:
@@ -99,4 +126,4 @@ def _read_times(parameters: Parameters, values: Mapping[str, str]) -> tuple[floa
     if end / width > _MAX_BINS:
         raise InvalidParameterError("binWidth", f"{width:g}", f"at least {end / _MAX_BINS:g}, which gives {_MAX_BINS} bins")
     # Rounded, so that the third bin of width 0.3 includes the time 0.9.
-    return (*(float(f"{width * number:.12g}") for number in range(1, math.ceil(end / width - 1e-9))), end)
+    return (*(float(f"{width * number:.12g}") for number in range(max(1, math.ceil(end / width - 1e-9)))), end)

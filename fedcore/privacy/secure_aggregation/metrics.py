@@ -12,7 +12,7 @@ import base64
 import hashlib
 from typing import TYPE_CHECKING
 
-from fedcore.metrics.kinds import KINDS
+from fedcore.metrics.kinds import KINDS, MEANS
 from fedcore.metrics.statistic import Statistic, reveals_scores
 
 if TYPE_CHECKING:
@@ -66,16 +66,16 @@ def name_sums(names: Collection[str]) -> dict[str, str]:
     Statistics overlap: F1 and recall share the same counts, which also determine accuracy. Summing two of them over different holders would
     reveal the difference, so all statistics share one name, unless all are plain means.
     """
-    overlap = any(name.startswith(STATISTIC) and not name.startswith(f"{STATISTIC}ratio/") for name in names)
+    overlap = any(name.startswith(STATISTIC) and name.removeprefix(STATISTIC).partition("/")[0] not in MEANS for name in names)
     return {name: STATISTIC if overlap and name.startswith(STATISTIC) else name for name in names}
 
 
 def hide_statistic(statistic: Statistic, added: Iterable[bytes], subtracted: Iterable[bytes]) -> str:
     """Return a valid statistic as a masked little-endian integer in base64. Each mask is the SHAKE-256 of a key."""
     width = KINDS[statistic.kind].entry_bytes
-    length = width * statistic.size
+    length = width * (statistic.size + 1)
     positive, negative = bytearray(length), bytearray(length)
-    for index, entry in statistic.entries.items():
+    for index, entry in statistic.sent_entries.items():
         (positive if entry > 0 else negative)[index * width : (index + 1) * width] = abs(entry).to_bytes(width, "little")
     plus, minus = (
         sum(int.from_bytes(part, "little") for part in (own, *(hashlib.shake_256(key).digest(length) for key in keys)))
@@ -93,11 +93,11 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
     except ValueError:
         return None
     width = KINDS[kind].entry_bytes
-    length, half = width * empty.size, 1 << 8 * width - 1
+    length, half = width * (empty.size + 1), 1 << 8 * width - 1
     if any(len(part) != length for part in parts):
         return None
-    parts.append(half.to_bytes(width, "little") * empty.size)  # so that a negative entry does not borrow from the next one
+    parts.append(half.to_bytes(width, "little") * (empty.size + 1))  # so that a negative entry does not borrow from the next one
     data = (sum(int.from_bytes(part, "little") for part in parts) & ((1 << 8 * length) - 1)).to_bytes(length, "little")
-    entries = (int.from_bytes(data[start : start + width], "little") - half for start in range(0, length, width))
-    statistic = Statistic(kind, empty.classes, {index: entry for index, entry in enumerate(entries) if entry})
+    *entries, dependent = (int.from_bytes(data[start : start + width], "little") - half for start in range(0, length, width))
+    statistic = Statistic(kind, empty.classes, {index: entry for index, entry in enumerate(entries) if entry}, bool(dependent))
     return statistic if statistic.is_valid else None

@@ -46,6 +46,10 @@ def _learning_curve(plot: LearningCurve) -> Figure:
     figure, axes = _axes(style.literal(plot.title), 3.2)
     for label, points in plot.lines.items():
         style.line(axes, points, _LINES[label], label)
+    for label, band in plot.bands.items():
+        versions = sorted(plot.lines[label])
+        low, high = np.array([(band[one].low, band[one].high) if one in band else (np.nan, np.nan) for one in versions]).T
+        axes.fill_between(versions, low, high, color=_LINES[label][0], alpha=0.15, linewidth=0 if len(band) > 1 else 8)
     rounds = [number for points in plot.lines.values() for number in points]
     if plot.best_round is not None:
         axes.axvline(plot.best_round, color=style.VERMILION, linestyle=":", linewidth=1.4, label=f"best ({plot.best_round})", zorder=1)
@@ -88,14 +92,15 @@ def _confusion_matrix(plot: ScoreDetail) -> Figure:
 
 
 def _gains(plot: SiteGains) -> Figure:
-    figure, axes = _axes(plot.title, 1.4 + 0.34 * len(plot.values))
+    figure, axes = _axes(plot.title, 1.4 + 0.45 * len(plot.values))
     rows = list(enumerate(plot.values.values()))
-    for row, values in rows:
-        if {"alone", "federated"} <= values.keys():
-            axes.plot([values["alone"], values["federated"]], [row, row], color=style.GREY, linewidth=1.5)
-    for model, (color, marker) in _MODELS.items():
-        if known := [(values[model], row) for row, values in rows if model in values]:
-            size, edge = (15, 2) if model == "pooled" else (8, 0)
+    for position, (model, (color, marker)) in enumerate(_MODELS.items()):
+        offset = 0.24 * (position - 1)
+        for row, site in enumerate(plot.values):
+            if interval := plot.intervals.get((site, model)):
+                axes.hlines(row + offset, interval.low, interval.high, color=color, linewidth=1.2)
+        if known := [(values[model], row + offset) for row, values in rows if model in values]:
+            size, edge = (9, 2) if model == "pooled" else (7, 0)
             x, y = zip(*known, strict=True)
             axes.plot(x, y, linestyle="", color=color, marker=marker, markersize=size, markeredgewidth=edge, label=model)
     axes.set_yticks(range(len(rows)), [style.literal(site, 16) for site in plot.values])

@@ -12,8 +12,11 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count, first_names, metric_value, printable
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LOGS, MODEL, RESULTS, ROUNDS, STATE, SUMMARY, UPDATES
+from fedcore.reporting.intervals import limits, read_intervals
 from fedcore.reporting.results import result_files, result_tables
+from fedcore.reporting.run_directory import read_events
 from fedcore.reporting.summary import describe_best_coverage, describe_caveats, metric_source
+from fedcore.reporting.validation import validation_table
 from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned, span
 from fedcore.reporting.views.terminal import align
 from fedcore.spec.main_metric import leading_metric, main_first
@@ -58,7 +61,9 @@ def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path
         lines += _task_error(run_dir / LOGS)
     if phase == Phase.SUCCEEDED:
         lines += _result_tables(run_dir)
-    lines += _sources(summary)
+    if summary.get("rounds_target") == 0 and (table := validation_table(read_events(run_dir / EVENTS))):
+        lines += ["", *(f"  {line}" for line in [*align([table.head, *table.rows]).splitlines(), table.note]), ""]
+    lines += _sources(summary) + _intervals(summary)
     if files := [printable(path.name) for path in result_files(run_dir)]:
         lines.append(f"  Results {short(run_dir / RESULTS)}/  {first_names(files, 2 * _FEW)}")
     if page is not None:
@@ -93,7 +98,7 @@ def describe_best(summary: Mapping[str, Any]) -> str:
 def _result_tables(run_dir: Path) -> list[str]:
     """Return the first short tables that a strategy has written, between empty lines."""
     lines = []
-    for table in [table for table in result_tables(run_dir) if len(table.rows) <= _FEW_ROWS][:_FEW]:
+    for table in [table for table in result_tables(run_dir) if len(table.rows) <= _FEW_ROWS][: 2 * _FEW]:
         lines += ["", *(f"  {line}" for line in [table.title, *align([table.head, *table.rows]).splitlines()])]
     return [*lines, ""] if lines else []
 
@@ -115,6 +120,12 @@ def _sources(summary: Mapping[str, Any]) -> list[str]:
         omitted = ", not on those without training samples" if summary["updates"].get("empty") else ""
         parts.append(f"validated on {count(summary['metrics_clients'], 'simulated client')}{omitted}")
     return [f"  Metrics {' · '.join(parts)}"] if parts else []
+
+
+def _intervals(summary: Mapping[str, Any]) -> list[str]:
+    known = {name: text for name, one in read_intervals(summary).items() if (text := limits(one))}
+    parts = [f"{printable(name)} {known[name]}" for name in main_first(known, summary.get("main_metric"))[:_FEW]]
+    return [f"  95% CI  {' · '.join(parts)}"] if parts and summary["rounds_completed"] else []
 
 
 def _dropped_metrics(logs: Path) -> list[str]:
@@ -161,7 +172,7 @@ def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
         return f"Running: {count(completed, 'round')} in {duration_s:.1f} s so far"
     if phase == Phase.SUCCEEDED:
         early = f"{reason} after " if reason != EndReason.COMPLETED else ""
-        return f"✔ Succeeded: {early}{count(completed, 'round')} in {duration_s:.1f} s"
+        return f"✔ Succeeded: {early}{count(completed, 'round') if completed or early else 'evaluated'} in {duration_s:.1f} s"
     return f"✖ {phase}: {reason} after {count(completed, 'round')} in {duration_s:.1f} s"
 
 

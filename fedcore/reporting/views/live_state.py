@@ -380,7 +380,8 @@ class LiveState:
 
 def describe_size(rounds: int, replicas: int, quorum: Quorum, evaluators: int = 0) -> list[str]:
     """Describe a job's workers, quorum and rounds."""
-    trainers = replicas - evaluators
+    if not (trainers := replicas - evaluators):
+        return [count(evaluators, "evaluator"), "no training"]
     return [
         f"{trainers} workers" + (f" and {count(evaluators, 'evaluator')}" if evaluators else ""),
         f"quorum {required(quorum, trainers)} of {sample_size(quorum, trainers)} ({quorum.percent} %)",

@@ -88,6 +88,7 @@ class BaselineComparison(Feature):
 
     def _record(self, score: ModelScore, trained_on: str | None, site: str | None) -> None:
         fields = score.model_dump(include={"model", "samples", "metrics"})
+        fields |= {"intervals": score.intervals or None, "differences": score.differences or None}
         self.state.record(SiteEvaluated(version=self.state.current_round, trained_on=trained_on, site=site, **fields))
 
     def _name(self, worker: Worker) -> str:

@@ -40,7 +40,7 @@ class SiteComparison(BaseModel):
                 version=self.rounds,
                 site=self.site,
                 trained_on=self.site if score.model == "alone" else None,
-                **score.model_dump(include={"model", "samples", "metrics"}),
+                **score.model_dump(include={"model", "samples", "metrics", "intervals", "differences"}),
             )
             for score in self.scores
         ]

@@ -19,10 +19,12 @@ from fedcore.client.activity import Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.task_runner import TaskRunner
+from fedcore.metrics.bootstrap import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.messages import MAX_METRICS, MAX_REASON_CHARS, ModelScore, TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.baselines.site_report import SiteComparison
+from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
+    from fedcore.metrics.statistic import Statistic
     from fedcore.protocol.messages import UpdateReport, Welcome
     from fedcore.tasks.task import Context, Task, Weights
 
@@ -64,6 +67,8 @@ class BaselineTrainer:
         self._options = options
         self._evaluate = evaluate
         self._state_dir = state_dir
+        self._final: dict[int, Mapping[str, Statistic]] = {}
+        """Each client's statistics of the global model, for the paired bootstrap."""
 
     def evaluate_final(self, order: TaskOrder, final: WeightsFile) -> dict[int, ClientMetrics] | str:
         """Return each client's evaluation of the final global model, or why it has failed.
@@ -71,7 +76,8 @@ class BaselineTrainer:
         Call this before the task finishes, because a script ends then, and would have to start again.
         """
         try:
-            return {index: ClientMetrics.of_evaluation(one) for index, one in self._evaluate(_as_evaluation(order), final).items()}
+            with keeping_samples() as self._final:
+                return {index: ClientMetrics.of_evaluation(one) for index, one in self._evaluate(_as_evaluation(order), final).items()}
         except WorkerExitError as error:
             return error.status.message[:MAX_REASON_CHARS]
 
@@ -187,14 +193,17 @@ class BaselineTrainer:
         order: TaskOrder,
     ) -> list[ModelScore]:
         """Evaluate a model, with the personal state that belongs to it, on each client's data; in a simulation also on all together."""
-        evaluations = {}
+        evaluations, scores = {}, []
         for index, runner in runners.items():
             _load(runner, state)
-            evaluations[index] = ClientMetrics.of_evaluation(runner.evaluate(order, model.copy()))
-        scores = [_score(kind, trained_on, index, one) for index, one in evaluations.items() if one.samples]
+            with keeping_samples() as kept:
+                evaluations[index] = ClientMetrics.of_evaluation(runner.evaluate(order, model.copy()))
+            if evaluations[index].samples:
+                score = _score(kind, trained_on, index, evaluations[index])
+                scores.append(_with_differences(score, self._final.get(index, {}), kept.get(index, {})) if index == trained_on else score)
         if self._welcome.client_sums is not None and scores:
             together = combine(one for one in evaluations.values() if not one.is_empty)
-            scores.append(_score(kind, trained_on, None, ClientMetrics(together.samples, together.pool().values)))
+            scores.append(_score(kind, trained_on, None, together._replace(metrics=together.pool().values)))
         return scores
 
 
@@ -218,4 +227,17 @@ def _score(
     model: Literal["federated", "alone", "pooled"], trained_on: int | None, evaluated_on: int | None, one: ClientMetrics
 ) -> ModelScore:
     metrics = dict(list(one.metrics.items())[:MAX_METRICS])
-    return ModelScore(model=model, trained_on=trained_on, evaluated_on=evaluated_on, samples=one.samples, metrics=metrics)
+    is_own = trained_on in {None, evaluated_on}  # no table shows the others' intervals, and there can be a thousand such scores
+    intervals = one.find_intervals(metrics if is_own else ())
+    return ModelScore(
+        model=model, trained_on=trained_on, evaluated_on=evaluated_on, samples=one.samples, metrics=metrics, intervals=intervals
+    )
+
+
+def _with_differences(score: ModelScore, federated: Mapping[str, Statistic], alone: Mapping[str, Statistic]) -> ModelScore:
+    differences = {}
+    for name in score.metrics:
+        if name in federated and name in alone:
+            differences[name] = paired_difference(federated[name], alone[name])
+            report_progress()
+    return score.model_copy(update={"differences": differences})

@@ -27,7 +27,8 @@ HELLO = frozenset({*_IDENTITY, *_COUNTS, "samples_unknown", "eval_samples_unknow
 _FAILURES = {"declined", "rejection", "baseline_problem"}
 MASKED_REPORT = frozenset({"base", *_COUNTS, *_FAILURES, "seconds", "epsilon", "has_state", "lost_state", "scores", "sum"})
 """With secure aggregation. ``scores`` is empty unless the policy reveals the site's comparison."""
-PLAIN_REPORT = MASKED_REPORT | {"metrics", "statistics", "failed_metrics", "train_loss", "train_metrics", "train_failed_metrics"}
+_EVALUATION = {"metrics", "statistics", "intervals", "failed_metrics"}
+PLAIN_REPORT = MASKED_REPORT | {*_EVALUATION, "train_loss", "train_metrics", "train_failed_metrics"}
 """Without it. Only the metrics that the policy names are in these fields."""
 
 _KEYS = {"offer", "encrypted_shares", "shares_signature", "signature", "shares", "complaints"}

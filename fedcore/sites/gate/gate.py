@@ -16,7 +16,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, needs_rollback
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
-from fedcore.metrics.statistic import reveals_scores
+from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.messages import TaskKind, UpdateReport
 from fedcore.protocol.strategy import DECLINED
 from fedcore.sites.approved_files import read_approved_files, record_outputs
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import Hello, TaskOrder, Welcome
+    from fedcore.protocol.messages import Hello, ModelScore, TaskOrder, Welcome
     from fedcore.sites.gate.audit import AuditEvent
 
 MAX_FAILURES = 3
@@ -125,8 +125,7 @@ class Gate:
         masked = self._protection.hides_metrics
         if not (masked or self._options.has_demands):
             return report
-        statistics = {name: text for name, text in report.statistics.items() if masked or not reveals_scores(text)}
-        return report.model_copy(update={"statistics": statistics, "scores": ()})
+        return (report if masked else without_histograms(report)).model_copy(update={"scores": ()})
 
 
 class PolicyGate(Gate):
@@ -346,7 +345,7 @@ class PolicyGate(Gate):
             ),
         }
         if report.eval_samples < needed or not self._evaluates:
-            changes |= {"metrics": {}, "statistics": {}, "failed_metrics": ()}
+            changes |= {"metrics": {}, "statistics": {}, "intervals": {}, "failed_metrics": ()}
             if report.metrics or report.statistics:
                 log_event("metrics_withheld", why=f"there are fewer than {needed} validation samples (minCount)")
         if report.samples < needed:
@@ -424,18 +423,25 @@ class PolicyGate(Gate):
         def listed(values: Mapping[str, Any]) -> dict[str, Any]:
             return {name: value for name, value in values.items() if name in reveal.metrics}
 
-        def is_safe(statistic: str) -> bool:  # in the clear, its counts would undo the rounding of the samples
-            is_allowed = self._grant.disclosure.level == "detailed" or not reveals_scores(statistic)
-            return self._protection.hides_metrics or (reveal.round_samples_to == 1 and is_allowed)
+        def unless_rounded(values: Mapping[str, Any]) -> dict[str, Any]:  # counts and intervals would undo the rounding of the samples
+            return listed(values) if reveal.round_samples_to == 1 else {}
 
+        def select(score: ModelScore) -> ModelScore:
+            intervals = {"intervals": unless_rounded(score.intervals), "differences": unless_rounded(score.differences)}
+            return score.model_copy(update={"metrics": listed(score.metrics), **intervals})
+
+        masked = self._protection.hides_metrics
+        if not masked and self._grant.disclosure.level != "detailed":
+            report = without_histograms(report)
         selected = {
             "metrics": listed(report.metrics),
-            "statistics": {name: text for name, text in listed(report.statistics).items() if is_safe(text)},
+            "statistics": listed(report.statistics) if masked else unless_rounded(report.statistics),
+            "intervals": unless_rounded(report.intervals),
             "failed_metrics": tuple(name for name in report.failed_metrics if name in reveal.metrics),
             "train_loss": report.train_loss if "loss" in reveal.metrics else None,
             "train_metrics": listed(report.train_metrics),
             "train_failed_metrics": tuple(name for name in report.train_failed_metrics if name in reveal.metrics),
-            "scores": tuple(one.model_copy(update={"metrics": listed(one.metrics)}) for one in report.scores if reveal.comparison),
+            "scores": tuple(select(one) for one in report.scores if reveal.comparison),
         }
         return report.model_copy(update=selected)
 

@@ -12,6 +12,7 @@ from fedcore.tables import as_categories, stored_name
 from fedcore.tables.schema import Schema
 from fedcore.tables.statistics.bounds import SMALL_SITES, percentages, span
 from fedcore.tables.statistics.summary import OTHERS, count_holders, has_value, identify_people, summarize
+from fedcore.tables.statistics.table_one import table_one
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,6 +33,8 @@ class StatisticsTable(NamedTuple):
 
 def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
     """Return the combined statistics of tables or jobs."""
+    if len(summaries) == 1 and summaries[0].by:
+        return StatisticsTable("Table 1", [list(map(printable, row)) for row in table_one(summaries[0])], [])
     schema, several = Schema.combine(summaries), len(summaries) > 1
     rows = [["column", "kind", "values", "missing", "mean", "deviation", "5 %", "median", "95 %", "mean at each site"]]
     rows += [_row(printable(name), column) for name, column in schema.columns.items()]
@@ -100,7 +103,10 @@ def result_files(summary: Summary) -> dict[str, str]:
         ranges = column.bounds.categories if column.bounds else {one: (number, number) for one, number in column.categories.items()}
         for category, bounds in ranges.items():
             categories.append((name, category or "others", *bounds, summary.rows, *percentages(bounds, summary.rows), small))
-    return {name: _csv(rows) for name, rows in {"statistics.csv": columns, "categories.csv": categories}.items() if len(rows) > 1}
+    tables: dict[str, Sequence[Sequence[object]]] = {"statistics.csv": columns, "categories.csv": categories}
+    if summary.by:
+        tables = {"table_1.csv": table_one(summary)}
+    return {name: _csv(rows) for name, rows in tables.items() if len(rows) > 1}
 
 
 def _csv(rows: Sequence[Sequence[object]]) -> str:

@@ -22,9 +22,9 @@ from xxhash import xxh3_64_intdigest
 
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
-from fedcore.tables import as_categories
+from fedcore.tables.categories import as_text
 from fedcore.tables.statistics.question import Question  # noqa: TC001 - pydantic reads the annotations
-from fedcore.tables.statistics.summary import Summary, has_value, identify_people
+from fedcore.tables.statistics.summary import OTHERS, Summary, has_value, identify_people
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class Release(BaseModel):
             title=" ".join(title.split()),
             people=max((len(np.unique(people[used])) for used in columns.values()), default=0),
             min_count=rules.min_count,
-            sketches={name: _sketch(_hash(as_categories(table[name].filter(used))), people[used]) for name, used in columns.items()},
+            sketches={name: _sketch(_hash(as_text(table[name].filter(used))), people[used]) for name, used in columns.items()},
             table=hashlib.sha256(table.hash_rows().to_numpy().tobytes() + people.tobytes()).hexdigest(),
             rows={name: _sketch(numbers[used], people[used]) for name, used in columns.items()},
             subgroups=[(name, _sketch(numbers[used], people[used])) for name, used in subgroups],
@@ -99,6 +99,29 @@ class Release(BaseModel):
         """Return the release of a table's summary."""
         columns = {name: has_value(table[name]) for name, column in summary.columns.items() if column.count}
         release = cls.of_rows(f"statistics of {', '.join(question)}", path, table, rules, columns)
+        return release.model_copy(update={"question": question, "summary": summary})
+
+    @classmethod
+    def of_groups(
+        cls,
+        path: Path,
+        table: pl.DataFrame,
+        rules: DatasetRules,
+        question: Question,
+        summary: Summary,
+        *,
+        members: Mapping[str, NDArray[np.bool_]],
+    ) -> Self:
+        """Return the release of a summary by arm or outcome. ``members`` marks the rows of each, as bool of shape (rows,)."""
+        columns = {
+            name: has_value(table[name])
+            & np.any([members[label] for label, part in summary.by.items() if part.columns[name].count], axis=0)
+            for name, column in summary.columns.items()
+            if column.count
+        }
+        subgroups = [(label, np.flatnonzero(rows)) for label, rows in members.items() if rows.any()]
+        title = f"statistics of {', '.join(question)} for {', '.join(members)}"
+        release = cls.of_rows(title, path, table, rules, columns, subgroups=subgroups)
         return release.model_copy(update={"question": question, "summary": summary})
 
     @property
@@ -113,7 +136,17 @@ class Release(BaseModel):
             f"{name}: it seems to differ from the release of {other.at:%Y-%m-%d %H:%M} UTC by fewer than {self.min_count} people"
             for other in earlier
             for name in dict.fromkeys(self._near(other))
+        ] + [
+            f"{name}: together with the release of {other.at:%Y-%m-%d %H:%M} UTC, it may reveal what a group has suppressed"
+            for other in earlier
+            for name in self.sketches
+            if name in other.sketches and (self._hides_part(name) or other._hides_part(name))  # noqa: SLF001 - the same class
         ]
+
+    def _hides_part(self, name: str) -> bool:
+        """Return whether an arm or outcome suppresses some of a column, which subtraction from a total would recover."""
+        parts = [part.columns[name] for part in self.summary.by.values() if part.rows] if self.summary is not None else []
+        return any(one.suppressed or OTHERS in one.categories for one in parts)
 
     def _near(self, other: Release) -> Iterator[str]:
         own, others = (self.rows, other.rows) if self.table == other.table else (self.sketches, other.sketches)
@@ -128,6 +161,11 @@ class Release(BaseModel):
 
     def _answers_differ(self, other: Release, name: str) -> bool:
         if self.summary is None or other.summary is None:
+            return False
+        if self.summary.by and other.summary.by:  # in another export, a few people may have changed their group
+            parts = [[part.columns[name] for part in summary.by.values()] for summary in (self.summary, other.summary)]
+            return self.table != other.table and parts[0] != parts[1]
+        if self.summary.by or other.summary.by:  # merged statistics differ by rounding, and in their quantiles
             return False
         own, others = (summary.columns[name].model_copy(update={"missing": 0}) for summary in (self.summary, other.summary))
         return self.question[name] == other.question[name] and self.min_count == other.min_count and own != others

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import numpy as np
 from pydantic import BaseModel, ConfigDict
 
-from fedcore.tables import as_categories, stored_name
+from fedcore.tables.categories import as_categories, as_text, stored_name
 
 if TYPE_CHECKING:
     import polars as pl
@@ -100,6 +100,12 @@ class Summary(BaseModel):
     """Number of records, without those of sites that have too few people."""
     people: int
     columns: dict[str, ColumnSummary]
+    by: dict[str, Summary] = {}
+    """The summary of each arm or outcome, if the job asks for that. The other fields then cover only their records."""
+    excluded: int = 0
+    """Number of records that are in none of them."""
+    hiding: int = 0
+    """Number of sites that have too few such people to count them. In the summary of a group: those that leave the group out."""
 
 
 def summarize(table: pl.DataFrame, person: str | None = None, min_count: int = MIN_COUNT, question: Question | None = None) -> Summary:
@@ -137,12 +143,14 @@ def identify_people(table: pl.DataFrame, person: str | None) -> NDArray[np.int64
         return np.arange(table.height)
     if person not in table.columns:
         raise ValueError(f'the table has no person column "{person}"; its first line must have the column names')
-    return as_categories(table[person]).str.strip_chars().rank("dense").fill_null(0).to_numpy().astype(np.int64)
+    return as_text(table[person]).rank("dense").fill_null(0).to_numpy().astype(np.int64)
 
 
 def has_value(column: pl.Series) -> NDArray[np.bool_]:
     """Return which rows a summary uses, as bool of shape (rows,)."""
     is_used = column.cast(float).abs() <= _LARGEST if column.dtype.is_float() else column.is_not_null()
+    if column.dtype.to_python() is str:
+        is_used = as_text(column) != ""
     return is_used.fill_null(value=False).to_numpy()
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,6 +18,8 @@ from fedcore.tables.schema import QUANTILES
 from fedcore.tables.statistics.summary import OTHERS, ColumnSummary, Group, Summary
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from numpy.typing import NDArray
 
     from fedcore.tables.statistics.question import Question
@@ -37,9 +39,13 @@ _CROWDED = 0.05
 """Share of the records from which a bin that merges different values is too coarse for a quantile."""
 
 
-def zero_sums(question: Question) -> Weights:
-    """Return zeros with the names, shapes and dtypes of `to_sums`."""
-    sums: Weights = {"question": np.zeros_like(_encode(question)), "totals": np.zeros(3, np.int64)}
+def zero_sums(question: Question, labels: Sequence[str] = ()) -> Weights:
+    """Return zeros with the names, shapes and dtypes of `to_sums`, for a summary whose groups have these labels."""
+    sums: Weights = {"question": np.zeros_like(_encode(question)), "totals": np.zeros(5, np.int64)}
+    if labels:
+        sums["labels"] = np.zeros_like(_encode(labels))
+    for number in range(len(labels)):
+        sums |= _as_group(number, zero_sums(question))
     for name, kind in question.items():
         sums[f"counts/{name}"] = np.zeros(len(_COUNTS), np.int64)
         if isinstance(kind, tuple):
@@ -68,16 +74,21 @@ def to_sums(question: Question, summary: Summary, previous: Weights) -> Weights:
         All are int64 except the moments and anchors, which are float64.
 
         - ``question``, shape (bytes,): the question as JSON, so that the totals can be read without the job
-        - ``totals``, shape (3,): sites, rows and people
+        - ``totals``, shape (5,): sites, rows, people, excluded rows, and sites that hide those
         - ``counts/NAME``, shape (5,): values, missing values, and sites that lack, suppress or have another kind of the column
         - ``categories/NAME``, shape (categories + 1,): records in each category, and in all others
         - ``moments/NAME``, shape (4,): the histogram's center and scale, the sum, and the sum of squared distances from the center
         - ``anchors/NAME``, shape (5,): the values around which the histogram has fine bins, one for each quantile
         - ``histogram/NAME``, shape (4, 1092): records, tied records, the sum of the records' positions, and groups in each bin
+        - with arms or outcomes: ``labels``, shape (bytes,), as JSON; and all of the above for each, under ``by/NUMBER/``
     """
     sums = zero_sums(question)
     sums["question"][:] = _encode(question)
-    sums["totals"][:] = summary.sites, summary.rows, summary.people
+    sums["totals"][:] = summary.sites, summary.rows, summary.people, summary.excluded, summary.hiding
+    if summary.by:
+        sums["labels"] = _encode(list(summary.by))
+    for number, part in enumerate(summary.by.values()):
+        sums |= _as_group(number, to_sums(question, part, _of_group(number, previous)))
     for name, kind in question.items():
         column = summary.columns[name]
         sums[f"counts/{name}"][:] = [getattr(column, count) for count in _COUNTS]
@@ -102,11 +113,11 @@ def from_sums(totals: Weights) -> Summary:
     KeyError, ValueError
         These are not the totals of a statistics job.
     """
-    sites, rows, people = totals["totals"].tolist()
+    sites, rows, people, excluded, hiding = totals["totals"].tolist()
     if sites < 1:
         raise ValueError("no site has contributed")
     columns = {}
-    for name, kind in json.loads(bytes((totals["question"] // sites).tolist())).items():
+    for name, kind in _decode(totals["question"] // sites).items():
         column = ColumnSummary(**dict(zip(_COUNTS, totals[f"counts/{name}"].tolist(), strict=True)))
         if column.count and isinstance(kind, list):
             counts = zip((*kind, OTHERS), totals[f"categories/{name}"].tolist(), strict=True)
@@ -115,11 +126,25 @@ def from_sums(totals: Weights) -> Summary:
             groups = _read_fine_groups(totals, name)
             column = column.model_copy(update={"kind": kind, "mean": pooled[0], "std": pooled[1], "groups": groups})
         columns[name] = column
-    return Summary(sites=sites, rows=rows, people=people, columns=columns)
+    labels = _decode(totals["labels"] // sites) if "labels" in totals else []
+    by = {label: from_sums(_of_group(number, totals)) for number, label in enumerate(labels)}
+    return Summary(sites=sites, rows=rows, people=people, columns=columns, by=by, excluded=excluded, hiding=hiding)
 
 
-def _encode(question: Question) -> NDArray[np.int64]:
-    return np.frombuffer(json.dumps(question).encode(), np.uint8).astype(np.int64)
+def _as_group(number: int, sums: Weights) -> Weights:
+    return {f"by/{number}/{name}": value for name, value in sums.items()}
+
+
+def _of_group(number: int, sums: Weights) -> Weights:
+    return {name.removeprefix(f"by/{number}/"): value for name, value in sums.items() if name.startswith(f"by/{number}/")}
+
+
+def _encode(value: object) -> NDArray[np.int64]:
+    return np.frombuffer(json.dumps(value).encode(), np.uint8).astype(np.int64)
+
+
+def _decode(codes: NDArray[np.int64]) -> Any:
+    return json.loads(bytes(codes.tolist()))
 
 
 def _read_moments(totals: Weights, name: str) -> tuple[float, float] | None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedcore.metrics import ratio
+from fedcore.metrics import accuracy, mean
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.mnist.settings import MnistSettings, check, load_shares, read_settings
@@ -120,15 +120,17 @@ class DigitsPerceptron:
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return accuracy and cross-entropy on the test images. ``weights`` has the shapes and dtypes of `initial_weights`."""
         digits = self._validation
-        correct, loss_sum = 0, 0.0
+        predicted, losses = [], []
         for start in range(0, len(digits), _EVAL_BATCH_SIZE):
             labels = digits.labels[start : start + _EVAL_BATCH_SIZE]
             _hidden, scores = _forward(weights, _scale(digits.images[start : start + _EVAL_BATCH_SIZE]))
-            correct += int((scores.argmax(1) == labels).sum())
-            loss_sum += float(_cross_entropy(scores, labels).sum(dtype=np.float64))
+            predicted.append(scores.argmax(1))
+            losses.append(_cross_entropy(scores, labels))
         if not len(digits):
             return Evaluated(0)
-        return Evaluated(len(digits), {"accuracy": ratio(correct, len(digits)), "loss": ratio(loss_sum, len(digits))})
+        return Evaluated(
+            len(digits), {"accuracy": accuracy(digits.labels, np.concatenate(predicted)), "loss": mean(np.concatenate(losses))}
+        )
 
     def evaluate_records(self, weights: Weights) -> dict[str, NDArray[Any]]:
         """Return whether each test image is classified correctly (bool) and its cross-entropy (float32), each of shape (images,)."""

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedcore import metrics
-from fedcore.metrics.builtin import IGNORED_LABEL, labeled_logits
+from fedcore.metrics.builtin import IGNORED_LABEL, average, labeled_logits
+from fedcore.metrics.kinds import MEANS
 from fedcore.metrics.statistic import FAILED, Statistic, add_statistics
 from fedcore.spec.main_metric import MODES
 from fedcore.tasks.errors import TaskSetupError
@@ -21,7 +22,10 @@ from fedcore.tasks.errors import TaskSetupError
 MetricsOption: TypeAlias = "str | Sequence[str] | Mapping[str, Any] | Callable[[Any, Any], Mapping[str, Any]] | nn.Module | None"
 _Function: TypeAlias = Callable[[Any, Any], Any]
 
-_OF_SCORES = ("accuracy", "precision", "recall", "f1", "confusion_matrix", "roc_auc", "average_precision", "calibration", "dice")
+_OF_SCORES = (
+    *("accuracy", "precision", "recall", "f1", "confusion_matrix", "roc_auc", "average_precision"),
+    *("brier_score", "calibration", "calibration_slope", "calibration_intercept", "dice"),
+)
 _BUILT_IN = (*_OF_SCORES, "rmse", "r2", "perplexity")
 _TAKES_LOGITS = {
     **dict.fromkeys((functional.binary_cross_entropy_with_logits, nn.BCEWithLogitsLoss), True),
@@ -132,7 +136,7 @@ class BatchMetrics:
         A private worker must not reveal that a metric has failed. It gets the worst value instead, if its direction is known.
         """
         own = self._of_batch(1, output, target) if self._function is None else self._function(output, target)
-        means = {name: one for name, one in own.items() if not isinstance(one, Statistic) or one.kind == "ratio"}
+        means = {name: one for name, one in own.items() if not isinstance(one, Statistic) or one.kind in MEANS}
         values = {name: one.value() if isinstance(one, Statistic) else one for name, one in means.items()}
         found: dict[str, Any] = {name: float(value) for name, value in values.items() if value is not None}
         found |= {name: math.inf if MODES[name] == "min" else -math.inf for name in own.keys() & MODES if own[name] is FAILED}
@@ -147,7 +151,7 @@ class BatchMetrics:
         found, labels = {}, self._mark_ignored(target)
         if self._is_default and isinstance(output, Tensor) and isinstance(labels, Tensor):
             right = self._right_answers(output, labels)
-            found = {} if right is None else {"accuracy": metrics.mean(right)}
+            found = {} if right is None else {"accuracy": average("proportion", right)}
         for name, function in self._additive.items():
             found[name] = function(output, target)
             if not isinstance(found[name], Statistic):

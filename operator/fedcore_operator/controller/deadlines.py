@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import first_names
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.reasons import EndReason
-from fedcore.spec.quorum import required
 from fedcore.spec.status import MESSAGE_CHARS, Ending
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued
 from fedcore_operator.controller.completion import fail
@@ -68,9 +67,8 @@ def deadlines(status: Status, job: Job) -> list[datetime]:
 
 
 def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | None:
-    replicas = job.spec.workers.trainers
+    needed, replicas = job.spec.needed_workers
     given_up = [entry for entry in given_up_workers(status, job) if entry.index < replicas]
-    needed = required(job.spec.quorum, replicas)
     if replicas - len(given_up) >= needed:
         return None
     workers = first_names([f"worker-{entry.index}" for entry in given_up], 5)

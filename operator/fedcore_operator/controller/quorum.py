@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine.restart_policy import Cause
 from fedcore.protocol.reasons import Phase
-from fedcore.spec.quorum import required
 from fedcore.spec.status import QuorumStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_forbidden, set_condition
 from fedcore_operator.api.names import Role
@@ -70,14 +69,14 @@ def set_quorum(status: Status, job: Job, observed: Observation, now: datetime) -
     The ``QuorumMet`` condition shows what the coordinator says. ``lostSince``, which decides whether the job fails, is set by the state of
     the pods alone; the coordinator can only clear it.
     """
-    needed = required(job.spec.quorum, job.spec.workers.trainers)
+    needed, counted = job.spec.needed_workers
     present = status.workers.ready + status.workers.finished
     if job.spec.workers.evaluators:
-        present = sum(_count(status, job, observed, now, job.spec.workers.trainers)[1:])
+        present = sum(_count(status, job, observed, now, counted)[1:])
     poll = fresh_poll(status, observed, now)
     coordinator_has_quorum = poll is not None and _has_quorum(poll.progress)
     if poll is not None and coordinator_has_quorum:  # a pod's readiness follows its worker's registration by up to a probe's period
-        present = max(present, min(poll.progress.registered, job.spec.workers.trainers))
+        present = max(present, min(poll.progress.registered, counted))
     status = _set_quorum_met(status, job, observed, present, needed, now)
     first_met = status.quorum_first_met_time or (now if present >= needed or coordinator_has_quorum else None)
     is_lost = first_met is not None and present < needed and not coordinator_has_quorum
@@ -94,7 +93,7 @@ def _set_quorum_met(status: Status, job: Job, observed: Observation, present: in
     stays_down = is_forbidden(status) and observed.pods.get(None, status.coordinator.attempt) is None
     if poll is None and not stays_down and _was_polled_recently(status, now):
         return status  # the operator has just restarted; the condition is still current
-    details = [f"{present} of {job.spec.workers.trainers} workers are ready, {needed} are required"]
+    details = [f"{present} of {job.spec.needed_workers[1]} workers are ready, {needed} are required"]
     state: State
     if poll is not None and _is_met(poll.progress, was_met=was_met):
         state, reason = "True", Reason.ENOUGH

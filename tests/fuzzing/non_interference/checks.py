@@ -36,11 +36,12 @@ def _without_approved(history, move, message):
 
     message = dict(message)
     if history.comparison and "scores" in message:
-        message["scores"] = [one | {"metrics": unlisted(one["metrics"])} for one in message["scores"]]
+        parts = "metrics", "intervals", "differences"
+        message["scores"] = [one | {part: unlisted(one.get(part, ())) for part in parts} for one in message["scores"]]
     if move.kind == "train":
         message.pop("body", None)  # the other fuzzer checks its masks
     if not history.job.masked:
-        for name in ("metrics", "failed_metrics", "train_metrics", "train_failed_metrics"):
+        for name in ("metrics", "intervals", "failed_metrics", "train_metrics", "train_failed_metrics"):
             message[name] = unlisted(message.get(name, ()))
         histograms = set() if history.job.level == "detailed" else {"roc_auc"}
         message["statistics"] = unlisted(message.get("statistics", ()), set(history.metrics) - histograms)

@@ -121,7 +121,7 @@ JOBS = {
     "regression": Job(
         "fedcore.models.regression:task",
         _draw_regression,
-        {"model": "logistic", "formula": "sick ~ level + ward"},
+        {"model": "logistic", "formula": "sick ~ level + ward", "standardErrors": "robust", "heterogeneity": "true"},
         ["categories", "column_sums", "derivatives"],
     ),
     "boosting": _BOOSTING,

@@ -202,7 +202,7 @@ def spec_of(task, **more):
     [
         ({}, {"simulation": {"clients": 4}}, "cannot be used with simulation"),
         ({}, {"strategy": {"entrypoint": "a:b", "methods": ["counts"]}}, "with a strategy that does more than train"),
-        ({"entrypoint": "a:b"}, {}, "exactly one of entrypoint and script"),
+        ({"entrypoint": "a:b"}, {}, "exactly one of entrypoint, script and analysis"),
         ({"parameters": {"a": "b"}}, {}, "use script.args"),
         ({"script": {"path": "../train.py"}}, {}, "invalid path"),
     ],

@@ -115,6 +115,10 @@ spec:
                         maximum: 64
                         default: 1
                     required: [path]
+                  analysis:
+                    description: Built-in analysis of tables to run instead. It brings its own strategy and number of rounds.
+                    type: string
+                    enum: [statistics, regression, boosting]
                   parameters:
                     description: Strings that are passed to the task, for example its learning rate.
                     type: object
@@ -154,8 +158,8 @@ spec:
                     minimum: 1
                     maximum: 31536000
                 x-kubernetes-validations:
-                - message: set exactly one of entrypoint and script
-                  rule: has(self.entrypoint) != has(self.script)
+                - message: set exactly one of entrypoint, script and analysis
+                  rule: '[has(self.entrypoint), has(self.script), has(self.analysis)].exists_one(given, given)'
                 - message: a script takes no parameters; use script.args
                   rule: '!has(self.script) || !has(self.parameters) || size(self.parameters) == 0'
                 - message: initialWeightsSha256 needs initialWeights
@@ -165,7 +169,9 @@ spec:
                 type: object
                 properties:
                   entrypoint:
-                    description: Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image.
+                    description: 'Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers'' image.
+
+                      If unset, that of ``task.analysis``.'
                     type: string
                     pattern: ^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$
                     maxLength: 256
@@ -196,7 +202,6 @@ spec:
                     minimum: 1
                     maximum: 604800
                     default: 600
-                required: [entrypoint]
               study:
                 description: What the sites' data stewards are told about the job. It can change at any time; each site then has to approve the job again.
                 type: object
@@ -265,7 +270,9 @@ spec:
                     type: boolean
                 required: [configMaps, sha256]
               rounds:
-                description: Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
+                description: 'Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
+
+                  If unset, the limit of ``task.analysis``, or none in a job that only evaluates. Other jobs must set it.'
                 type: integer
                 minimum: 1
                 maximum: 100000
@@ -284,7 +291,9 @@ spec:
                   evaluators:
                     description: 'Number of workers that evaluate without training, for a central test set or an external validation site. They have the highest
 
-                      indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``.'
+                      indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``. If all workers are
+
+                      evaluators, the job only evaluates ``task.initialWeights``.'
                     type: integer
                     minimum: 0
                     maximum: 100
@@ -468,8 +477,8 @@ spec:
                 x-kubernetes-validations:
                 - message: set stateClaimName or stateClaimTemplate, not both
                   rule: '!(has(self.stateClaimName) && has(self.stateClaimTemplate))'
-                - message: evaluators must be less than replicas, which includes them
-                  rule: self.evaluators < self.replicas
+                - message: evaluators must not be greater than replicas, which includes them
+                  rule: self.evaluators <= self.replicas
               profile:
                 description: Profile of the cluster with the nodes, images, identity and storage for this job (Kubernetes only). If unset, ``default``.
                 type: string
@@ -610,7 +619,7 @@ spec:
                 - message: mode, target and patience need metric
                   rule: has(self.metric) || !(has(self.mode) || has(self.target) || has(self.patience))
                 - message: set mode to max or min for this metric
-                  rule: '!has(self.metric) || has(self.mode) || self.metric in [''accuracy'', ''roc_auc'', ''auc'', ''average_precision'', ''f1'', ''dice'', ''r2'', ''precision'', ''recall'', ''perplexity'', ''rmse'', ''loss'', ''calibration'', ''test_accuracy'', ''test_roc_auc'', ''test_auc'', ''test_average_precision'', ''test_f1'', ''test_dice'', ''test_r2'', ''test_precision'', ''test_recall'', ''test_perplexity'', ''test_rmse'', ''test_loss'', ''test_calibration'']'
+                  rule: '!has(self.metric) || has(self.mode) || self.metric in [''accuracy'', ''roc_auc'', ''auc'', ''average_precision'', ''f1'', ''dice'', ''r2'', ''precision'', ''recall'', ''perplexity'', ''rmse'', ''loss'', ''brier_score'', ''calibration'', ''test_accuracy'', ''test_roc_auc'', ''test_auc'', ''test_average_precision'', ''test_f1'', ''test_dice'', ''test_r2'', ''test_precision'', ''test_recall'', ''test_perplexity'', ''test_rmse'', ''test_loss'', ''test_brier_score'', ''test_calibration'']'
                 - message: minDelta needs patience
                   rule: has(self.patience) || !has(self.minDelta)
               aggregation:
@@ -978,14 +987,20 @@ spec:
                     type: boolean
                     default: false
                 required: [epsilon]
-            required: [task, rounds, workers]
+            required: [task, workers]
             x-kubernetes-validations:
+            - message: rounds is required, except for a built-in analysis
+              rule: self.workers.evaluators == self.workers.replicas || has(self.rounds) || has(self.task.analysis)
+            - message: a job in which all workers are evaluators needs task.initialWeights, and has no rounds
+              rule: '!(self.workers.evaluators == self.workers.replicas) || has(self.task.initialWeights) && !has(self.rounds)'
+            - message: a strategy needs an entrypoint
+              rule: '!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)'
             - message: quorum.minWorkers must not be greater than workers.replicas, without the evaluators
-              rule: self.quorum.minWorkers <= self.workers.replicas - self.workers.evaluators
+              rule: self.quorum.minWorkers == 1 || self.quorum.minWorkers <= self.workers.replicas - self.workers.evaluators
             - message: evaluation.baselines allows at most 32 simulated clients
               rule: '!self.evaluation.baselines || !has(self.simulation) || self.simulation.clients <= 32'
             - message: 'with fewer than 3 sites, set security.secureAggregation.mode: "off"'
-              rule: has(self.security.secureAggregation.mode) || !(size(self.workers.sites) in [1, 2])
+              rule: has(self.security.secureAggregation.mode) || self.workers.evaluators == self.workers.replicas || !(size(self.workers.sites) in [1, 2])
             - message: transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation
               rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) || !(has(self.transport.exactBytes) || has(self.transport.maxChange) || has(self.transport.upload) && self.transport.upload.startsWith(''fixed''))'
             - message: workers.replicas must not be greater than the number of simulated clients in a round
@@ -1045,39 +1060,39 @@ spec:
             - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient: it needs to publish exact metrics, but those would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
               rule: '!(has(self.privacy) && has(self.privacy.revealMetrics) && self.privacy.revealMetrics != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
             - message: 'aggregation.algorithm other than fedavg cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
-              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && has(self.strategy))'
+              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
-              rule: '!(has(self.aggregation.serverOptimizer) && has(self.strategy))'
+              rule: '!(has(self.aggregation.serverOptimizer) && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'quorum.lateRounds cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.strategy))'
+              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.maxShare cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.strategy))'
+              rule: '!(has(self.aggregation.maxShare) && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
-              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy))'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'
-              rule: '!(has(self.privacy) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.privacy) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.upload bfloat16 cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.upload int8 cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'quorum.lateRounds cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.clipNorm) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.aggregation.clipNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.download cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.maxChange cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.maxChange) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.transport.maxChange) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.maxNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.maxNorm) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.aggregation.maxNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.compareUpdates cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'privacy.unit client cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'task.script cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
-              rule: '!(has(self.task.script) && has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train''])'
+              rule: '!(has(self.task.script) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
@@ -1740,6 +1755,9 @@ spec:
         - fieldPath: .spec.task.script
           message: spec.task.script is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.script) == has(oldSelf.spec.task.script) && (!has(self.spec.task.script) || self.spec.task.script == oldSelf.spec.task.script))'
+        - fieldPath: .spec.task.analysis
+          message: spec.task.analysis is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.analysis) == has(oldSelf.spec.task.analysis) && (!has(self.spec.task.analysis) || self.spec.task.analysis == oldSelf.spec.task.analysis))'
         - fieldPath: .spec.task.parameters
           message: spec.task.parameters is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.parameters) == has(oldSelf.spec.task.parameters) && (!has(self.spec.task.parameters) || self.spec.task.parameters == oldSelf.spec.task.parameters))'
@@ -1802,7 +1820,7 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || self.spec.workers.evaluators == 0 || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - fieldPath: .spec.workers.replicas
           message: workers.replicas is immutable once a job with a strategy has started
-          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.strategy) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
+          rule: '!has(oldSelf.?status.startTime) || !(has(self.spec.strategy) || has(self.spec.task.analysis)) || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
         - fieldPath: .spec.workers.sites
           message: these sites would turn secure aggregation on or off in a job that has started
           rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'

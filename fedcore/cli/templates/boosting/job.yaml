@@ -5,15 +5,12 @@ kind: FederatedJob
 metadata:
   name: boosting
 spec:
-  rounds: 100                      # an upper limit: 10 + trees * maxDepth
   strategy:
-    entrypoint: fedcore.models.boosting:Boosting
-    methods: [summarize, count_categories, count_values, histograms]
     parameters:
       trees: "30"
       learningRate: "0.2"
   task:
-    entrypoint: fedcore.models.boosting:BoostingTask
+    analysis: boosting
     parameters:
       table: site-{index}.csv      # in this folder; remove it if each site's policy names its file
       target: readmitted

@@ -5,9 +5,8 @@ kind: FederatedJob
 metadata:
   name: cox
 spec:
-  rounds: 50                       # an upper limit; the fit ends when it has converged
   task:
-    entrypoint: fedcore.models.regression:task
+    analysis: regression
     parameters:
       model: cox                   # stratified by site
       formula: Surv(days, status == "died") ~ arm + I(age / 10) + C(stage)
@@ -15,9 +14,6 @@ spec:
       binWidth: "30"
       maxTime: "720"
       table: site-{index}.csv      # remove this if each site names its own table
-  strategy:
-    entrypoint: fedcore.models.regression:strategy
-    methods: [categories, column_sums, derivatives, survival_counts]
   quorum:
     percent: 100
     roundTimeoutSeconds: 60

@@ -5,16 +5,12 @@ kind: FederatedJob
 metadata:
   name: glm
 spec:
-  rounds: 50                       # an upper limit; the fit ends when it has converged
   task:
-    entrypoint: fedcore.models.regression:task
+    analysis: regression
     parameters:
       model: logistic              # or linear, poisson
       formula: readmitted ~ I(age / 10) + sex + C(ward, ref="medical") + log(stay_days)
       table: site-{index}.csv      # remove this if each site names its own table
-  strategy:
-    entrypoint: fedcore.models.regression:strategy
-    methods: [categories, column_sums, derivatives]
   quorum:
     percent: 100
     roundTimeoutSeconds: 60

@@ -1,0 +1,70 @@
+"""``fedcore predict`` and ``fedcore export``: use a finished model on tables."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from fedcore._util.text import printable
+from fedcore.local.runs import find_model, find_run
+from fedcore.prediction import load_model
+from fedcore.prediction.export import export_model
+from fedcore.prediction.output import write_predictions
+from fedcore.protocol.run_files import EVENTS, MODEL
+from fedcore.reporting.write_report import NoRunError
+from fedcore.sites.job_folder import REPORT
+from fedcore.spec.loading import InvalidJobError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fedcore.tables.categories import Treatment
+
+_USAGE = 2
+_REFUSALS = (ImportError, OSError, ValueError, NoRunError, InvalidJobError)
+
+
+def predict(run: str, table: Path, output: Path | None, *, best: bool, keep: Sequence[str], unknown: str, absent: str) -> int:
+    """Write the predictions, and return the exit code: 0, or 2 if there is no model or the table does not fit it."""
+    try:
+        model = load_model(_locate(run, best=best))
+        apply = partial(model.predict, unknown_categories=cast("Treatment", unknown), absent_columns=cast("Treatment", absent))
+        write_predictions(apply, table, output, keep)
+    except _REFUSALS as error:
+        return _refuse(error)
+    for line in model.summary, *(f"{name} is {meaning}" for name, meaning in model.outputs.items()):
+        print(printable(line), file=sys.stderr)
+    return 0
+
+
+def export(run: str, folder: Path, *, best: bool) -> int:
+    """Write the folder, and return the exit code: 0, or 2 if there is no model or the folder cannot be written."""
+    try:
+        export_model(_locate(run, best=best), folder)
+    except _REFUSALS as error:
+        return _refuse(error)
+    print(f"created {folder}: {', '.join(sorted(path.name for path in folder.iterdir()))}")
+    requirements, script = (shlex.quote(str(folder / name)) for name in ("requirements.txt", "predict.py"))
+    print(f"next: pip install -r {requirements} && python {script} TABLE")
+    return 0
+
+
+def _locate(run: str, *, best: bool) -> Path:
+    """Return the model's file, given that file, a site's job folder, or anything that `find_run` accepts."""
+    path = Path(run)
+    is_site_folder = not (path / EVENTS).exists() and any((path / name).exists() for name in (MODEL, REPORT))
+    if not (path.is_file() or is_site_folder):
+        return find_model(find_run(run, download=True), best=best)
+    if best:
+        raise ValueError(f"--best needs a run directory, which {run} is not")
+    if is_site_folder and not (path / MODEL).exists():
+        raise ValueError(f"this site has not received a model; {path / REPORT} says how the job ended")
+    return path / MODEL if is_site_folder else path
+
+
+def _refuse(error: Exception) -> int:
+    print("error:", "\n".join(map(printable, str(error).splitlines())), file=sys.stderr)
+    return _USAGE

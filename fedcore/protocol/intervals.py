@@ -1,0 +1,36 @@
+"""The 95% confidence interval of a metric, or the reason why it has none. Methods and reasons are fixed words, because they leave sites."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Literal, TypeAlias
+
+from pydantic import BaseModel, ConfigDict, FiniteFloat
+
+IntervalMethod: TypeAlias = Literal["DeLong", "Wilson", "Wald", "logit", "Student's t", "delta method", "paired bootstrap"]
+
+
+class ConfidenceInterval(BaseModel):
+    """A two-sided 95% confidence interval, in the unit of its metric."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
+
+    low: FiniteFloat
+    high: FiniteFloat
+    method: IntervalMethod
+
+
+class NoInterval(StrEnum):
+    """Why a value has no valid interval."""
+
+    NOISY = "noise of differential privacy"
+    MEAN_OF_SITES = "mean of sites"
+    DEPENDENT = "several values per person or sample"
+    ONLY_VALUE = "only the value is known"
+    TOO_FEW = "too few samples, or no variation"
+    MACRO_AVERAGE = "macro average"
+    BIASED = "biased estimate"
+    UNPAIRED = "no paired predictions"
+
+
+Uncertainty: TypeAlias = ConfidenceInterval | NoInterval

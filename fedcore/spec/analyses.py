@@ -1,0 +1,50 @@
+"""The built-in analyses. ``task.analysis`` names one, and the job's task, strategy and number of rounds follow from it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+AnalysisName: TypeAlias = Literal["statistics", "regression", "boosting"]
+
+
+class BuiltInAnalysis(NamedTuple):
+    """What a job would otherwise have to spell out. This module imports none of it, because the operator has no libraries for tables."""
+
+    task: str
+    strategy: str
+    methods: tuple[str, ...]
+    rounds: Callable[[Mapping[str, str], Mapping[str, str]], int]
+    """Returns an upper limit, given the parameters of the task and of the strategy."""
+
+
+def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> int:
+    """Return one round for each level of each tree, after those that find the categories and bins."""
+    try:
+        return 10 + max(int(strategy.get("trees", 100)) * int(task.get("maxDepth", 6)), 0)
+    except ValueError:  # the analysis explains its own parameters
+        return 1
+
+
+BUILT_IN_ANALYSES: dict[AnalysisName, BuiltInAnalysis] = {
+    "statistics": BuiltInAnalysis(
+        task="fedcore.tasks.statistics:task",
+        strategy="fedcore.models.statistics:PooledStatistics",
+        methods=("sums",),
+        rounds=lambda *_: 2,
+    ),
+    "regression": BuiltInAnalysis(
+        task="fedcore.models.regression:task",
+        strategy="fedcore.models.regression:strategy",
+        methods=("categories", "column_sums", "derivatives", "survival_counts"),
+        rounds=lambda *_: 50,
+    ),
+    "boosting": BuiltInAnalysis(
+        task="fedcore.models.boosting:BoostingTask",
+        strategy="fedcore.models.boosting:Boosting",
+        methods=("summarize", "count_categories", "count_values", "histograms"),
+        rounds=_boosting_rounds,
+    ),
+}

@@ -1,0 +1,81 @@
+"""``fedcore evaluate``: the job that it derives from a run, and its numbers."""
+
+import json
+import subprocess
+
+import numpy as np
+import polars as pl
+import pytest
+from typer.testing import CliRunner
+
+from fedcore.cli.evaluation_project import evaluation_job, evaluation_project
+from fedcore.cli.main import app
+from fedcore.hub.submission import assign_sites, check_for_sites
+from fedcore.prediction import load_model
+from fedcore.spec.loading import Draft, parse_job
+from fedcore.tables import read_table
+from support.coordinator import FEDCORE
+
+
+def trained(task, **spec):
+    head = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "a" * 45}}
+    return parse_job(head | {"spec": {"task": task, "rounds": 9, "workers": {"replicas": 3}} | spec}, "job.yaml")
+
+
+def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
+    job = trained(
+        {"analysis": "boosting", "dataset": "stays", "parameters": {"target": "y", "table": "site-{index}.csv"}},
+        study={"contact": "Study office"},
+        evaluation={"metric": "f1", "patience": 2},
+        security={"secureAggregation": {"mode": "required"}},
+    )
+    assign_sites(draft := Draft("job.yaml", evaluation_job(job, "model", "0" * 64, ships=True)), "abcd", ["d"])
+    spec = check_for_sites(draft, ()).spec
+    assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (True, None, ["d"])
+    assert (spec.task.parameters, spec.task.dataset, spec.startup_deadline_seconds) == ({"target": "y"}, "stays", 0)
+    assert {"f1", "roc_auc", "calibration_slope"} <= set(spec.study.metrics)
+
+
+def test_statistics_have_no_model():
+    with pytest.raises(ValueError, match="no model to evaluate"):
+        evaluation_job(trained({"analysis": "statistics"}), "model", "0" * 64, ships=False)
+
+
+@pytest.mark.parametrize("words", [[], ["--data=.", "--sites=a"], ["--data=.", "--detach"], ["--sites=a", "--run-dir=x"]])
+def test_options_that_could_not_take_effect_are_refused(words):
+    result = CliRunner().invoke(app, ["evaluate", "latest", *words])
+    assert (result.exit_code, "Invalid value" in result.output) == (2, True)
+
+
+@pytest.fixture
+def fedcore(tmp_path):
+    def run(line, code=0):
+        done = subprocess.run([FEDCORE, *line.split()], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout
+
+    return run
+
+
+@pytest.mark.slow
+def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_named(fedcore, tmp_path):
+    fedcore("init study --template glm")
+    fedcore("run study --workers 2 --run-dir fit --no-report")
+    assert "geriatric" in fedcore("evaluate fit --data study/site-2.csv", code=1)
+    assert "DeLong" in fedcore("evaluate fit --data study/site-2.csv --run-dir tested --set spec.task.parameters.unknownCategories=missing")
+    table = read_table(tmp_path / "study/site-2.csv").drop_nulls().filter(pl.col("ward") != "geriatric")
+    risk, y = load_model(tmp_path / "fit/model.safetensors").predict(table)["probability"].to_numpy(), table["readmitted"].to_numpy()
+    summary = json.loads((tmp_path / "tested/summary.json").read_text())
+    auc = (1 + np.sign(risk[y == 1, None] - risk[y == 0]).mean()) / 2
+    assert summary["metrics"]["test_roc_auc"] == pytest.approx(auc, abs=summary["metrics_resolution"]["test_roc_auc"] + 1e-12)
+    assert summary["metrics"]["test_brier_score"] == pytest.approx(np.mean((risk - y) ** 2))
+
+
+@pytest.mark.slow
+def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, tmp_path):
+    fedcore("init study --template tables")
+    fedcore("run study --run-dir fit --no-report")
+    with evaluation_project(str(tmp_path / "fit"), None, best=False, ships=True) as project:
+        assert not list(project.code.glob("*.csv"))
+        for file in "study/task.py", "fit/model.safetensors":
+            assert (project.code / file.partition("/")[2]).read_bytes() == (tmp_path / file).read_bytes()

@@ -1,0 +1,148 @@
+"""Training, validation, `fedcore predict` and an exported folder compute the same. tests/examples/test_export.py runs the real scripts."""
+
+import json
+import runpy
+import shutil
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+from functools import cache
+from io import StringIO
+
+import numpy as np
+import onnx
+import polars as pl
+import pytest
+from onnx.reference import ReferenceEvaluator
+from safetensors.numpy import load_file, save_file
+from sklearn.metrics import log_loss, mean_squared_error
+from typer.main import get_command
+
+from fedcore.cli.main import app
+from fedcore.prediction import load_model
+from fedcore.tables.encoding import ModelDescription
+from fedcore.tasks import read_table
+from support.table_models import MODELS, TARGETS, create_task, draw_table, train, write_sites
+from tests.reference.harness import run_job
+from tests.reference.jobs import Faults, Scenario
+
+CLASSIFIERS = ["regression-logistic", "boosting-binary", "network-binary"]
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return write_sites(tmp_path_factory.mktemp("sites"))
+
+
+@cache
+def command():
+    return get_command(app)
+
+
+def fedcore(*words, code=0):
+    with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+        assert command().main(list(map(str, words)), standalone_mode=False) == code, errors.getvalue()
+    return (errors if code else output).getvalue()
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_predictions_depend_neither_on_how_a_table_is_stored_nor_on_its_other_rows(files, name):
+    model = load_model(train(name, files))
+    for seed, file in enumerate(files):
+        table = draw_table(seed).select(list(model.columns))
+        expected = model.predict(table)
+        np.testing.assert_allclose(model.predict(read_table(file)), expected, rtol=1e-12)
+        for rows in slice(0, 0), slice(0, 1), slice(7, 8):
+            np.testing.assert_allclose(model.predict(table[rows]), expected[rows], rtol=1e-12)
+
+
+@pytest.mark.parametrize("name", [name for name in MODELS if not name.endswith(("cox", "poisson"))])
+def test_a_validation_reports_the_loss_of_the_predictions(files, name):
+    path, variant = train(name, files), name.split("-")[1]
+    target = (TARGETS | {"linear": "score", "logistic": "ill"})[variant]
+    rows = pl.read_csv(fedcore("predict", path, files[1], "--keep", target).encode()).drop_nulls()
+    expected = (mean_squared_error if target == "score" else log_loss)(rows[target], rows.drop(target))
+    evaluated = create_task(name, files[1], replicas=0).evaluate(load_file(path))
+    assert (evaluated.samples, evaluated.metrics["loss"]) == (len(rows), pytest.approx(expected, rel=1e-6))
+
+
+@pytest.mark.parametrize("name", CLASSIFIERS)
+def test_a_table_that_does_not_fit_is_refused_unless_a_treatment_is_chosen(files, name, tmp_path):
+    def predict(table, *options, code=0):
+        table.write_csv(tmp_path / "new.csv")
+        return fedcore("predict", train(name, files), tmp_path / "new.csv", *options, code=code)
+
+    table = draw_table(3)
+    unknown, missing = (table.with_columns(pl.col("ward").replace("Zug", value)) for value in ("Bern", None))
+    assert "Bern" in predict(unknown, code=2)
+    assert "Bern" in predict(unknown, "--absent-columns", "missing", code=2)
+    assert "unknown treatment" in predict(unknown, "--unknown-categories", "ignore", code=2)
+    assert predict(unknown, "--unknown-categories", "missing") == predict(missing)
+    assert 'no column "age", but it has "Age"' in predict(table.rename({"age": "Age"}), code=2)
+    assert "age" in predict(table.with_columns(age=pl.lit("old")), code=2)
+    code = 2 if name.startswith("regression") else 0  # it has no complete row
+    assert predict(table.drop("ward"), "--absent-columns", "missing", code=code) == predict(table.with_columns(ward=None), code=code)
+    assert "would change the table" in predict(table, "-o", tmp_path / "new.csv", code=2)
+
+
+@pytest.mark.parametrize("name", ["regression-cox", "boosting-multiclass"])
+def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(files, name, tmp_path, monkeypatch):
+    path, folder, output = train(name, files), tmp_path / "model", tmp_path / "out.parquet"
+    fedcore("export", path, "-o", folder)
+    assert "not an empty folder" in fedcore("export", path, "-o", folder, code=2)
+    with monkeypatch.context() as patch:
+        patch.syspath_prepend(folder)
+        patch.setattr(sys, "argv", ["predict.py", str(files[1]), "-o", str(output)])
+        for module in [module for module in sys.modules if module.split(".")[0] == "fedcore"]:
+            patch.setitem(sys.modules, module, None)
+        try:
+            runpy.run_path(str(folder / "predict.py"), run_name="__main__")
+        finally:
+            for module in [module for module in sys.modules if module.split(".")[0] == "preprocessing"]:
+                del sys.modules[module]
+    np.testing.assert_allclose(pl.read_parquet(output).drop("row"), load_model(path).predict(draw_table(1)), atol=1e-6)
+    assert ("stratified by site" in (folder / "README.md").read_text()) == (name == "regression-cox")
+
+
+@pytest.mark.parametrize("objective", TARGETS)
+def test_the_onnx_graph_is_valid_and_predicts_the_same(files, objective):
+    model, table = load_model(train(f"network-{objective}", files)), draw_table(3)
+    graph = onnx.load_from_string(model.files()["model.onnx"])
+    onnx.checker.check_model(graph, full_check=True)
+    features = ModelDescription.model_validate_json(model.files()["preprocessing.json"]).one_hot(table)
+    np.testing.assert_allclose(ReferenceEvaluator(graph).run(None, {"features": features})[0], model.predict(table), atol=1e-5)
+
+
+def site_task(context):
+    draw_table(context.index).write_csv(file := context.state_dir / "table.csv")
+    return create_task("network-binary", file, context.index)
+
+
+def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_site(files, tmp_path, monkeypatch):
+    job = {"rounds": 2, "task.entrypoint": f"{__name__}:site_task", "workers.replicas": 3, "evaluation.metric": "roc_auc"}
+    summary, run = run_job(Scenario(0, job, Faults(), {}), tmp_path).summary, tmp_path / "run"
+    monkeypatch.chdir(tmp_path)
+    expected, fetched, site = fedcore("predict", run, files[0]), tmp_path / "fetched", tmp_path / "site"
+    shutil.copytree(run, "hub/jobs/20260101-000000-risk")
+    shutil.copytree(run, fetched, ignore=shutil.ignore_patterns("*.safetensors", "versions"))
+    site.mkdir()
+    (site / "report.json").write_text(json.dumps({"job": "<b>risk"}))
+    for folder, advice in (fetched, "--model"), (site, "has not received a model"):
+        assert advice in fedcore("predict", folder, files[0], code=2)
+        shutil.copy(run / "model.safetensors", folder)
+    auc = f"roc_auc (pooled) | {summary['metrics']['roc_auc']:.3f} ("
+    for name, text in {"run": auc, "risk": auc, "fetched": auc, "site": r"job: \<b>risk"}.items():
+        assert fedcore("predict", name, files[0]) == expected
+        fedcore("export", name, "-o", f"exported/{name}")
+        assert text in (tmp_path / f"exported/{name}/README.md").read_text()
+    assert fedcore("predict", run, files[0], "--best") == fedcore("predict", run / "best.safetensors", files[0])
+    events = (fetched / "events.jsonl").read_text().splitlines(keepends=True)
+    (fetched / "events.jsonl").write_text("".join(events[:5]))
+    assert "has not succeeded" in fedcore("predict", fetched, files[0], code=2)
+
+
+def test_other_and_damaged_models_are_refused(files, tmp_path):
+    trees, path = load_file(train("boosting-binary", files)), tmp_path / "model.safetensors"
+    for weights, text in ({"w": np.zeros(1)}, "does not say how to predict"), (trees | {"left": np.ones_like(trees["left"])}, "damaged"):
+        save_file(weights, path)
+        assert text in fedcore("predict", path, files[0], code=2)
+    assert "damaged" in fedcore("predict", files[0], path, code=2)
