@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -49,7 +50,7 @@ class EvaluationProject(NamedTuple):
 
 
 @contextmanager
-def evaluation_project(run: str, project: Path | None, *, best: bool, ships: bool) -> Iterator[EvaluationProject]:
+def evaluation_project(run: str, project: Path | None, *, best: bool, ships: bool, sites: str = "") -> Iterator[EvaluationProject]:
     """Yield a temporary project.
 
     Parameters
@@ -62,6 +63,8 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
         Evaluate the best model instead of the last.
     ships : bool
         Whether the job runs elsewhere. Code and model are then copied to the job file's folder.
+    sites : str
+        The sites that will evaluate, separated by commas. A warning names those that have trained the model.
 
     Raises
     ------
@@ -77,6 +80,10 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
             code = _find_code(job, run_dir, project, folder)
         except (NoRunError, InvalidJobError, ProjectError) as error:
             raise ValueError(str(error)) from None
+        workers, named = job.spec.workers, {name.strip() for name in sites.split(",")}
+        if trained := [site.name for site in workers.sites if site.name in named and min(site.slots) < workers.trainers]:
+            problem = "so the results are optimistic unless the dataset has other rows now; this is not an external validation"
+            print(f"warning: {', '.join(trained)} took part in the training, {problem}", file=sys.stderr)
         folder.mkdir(exist_ok=True)
         if ships:
             _copy_code(code, folder)

@@ -273,7 +273,7 @@ def evaluate(
     from fedcore.cli.run import run as run_now
     from fedcore.local.runs import find_hub
 
-    with reporting_errors(), evaluation_project(finished, project, best=best, ships=data is None) as made:
+    with reporting_errors(), evaluation_project(finished, project, best=best, ships=data is None, sites=sites) as made:
         if data is None:
             submit(made.file, sites=sites, assignments=assignments, detach=detach, hub_dir=find_hub())
             return

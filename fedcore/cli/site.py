@@ -186,7 +186,7 @@ def add_dataset(
     min_category_count: Annotated[int | None, typer.Option(help="Fewest people in a category of a regression. Default: 3.")] = None,
     epsilon: Annotated[float | None, typer.Option(help="Allow only jobs with differential privacy, with this budget for all.")] = None,
     table_format: Annotated[
-        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="How the table is written (docs/tables.md). Repeatable.")
+        list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A format setting, saved beside the table. Repeatable.")
     ] = None,
     policy: _Policy = _POLICY,
 ) -> None:

@@ -72,15 +72,16 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
         "Who asked": [f"{contacts or 'No contact was given'}, through {job.hub.url}"],
         "Stated purpose": _distinct((one.purpose for one in offers), 300),
         "Stated ethics reference": _distinct((one.ethics_reference for one in offers), 80),
-        "Partners": [", ".join(map(one_line, partners))],
+        "Other sites asked": [", ".join(map(one_line, partners))],
         "Decisions": [*_describe_decisions(job, decisions), *accepted],
         "Outcome": [_describe_outcome(job)],
         "Data used" if has_run else "Data asked for": [f"The dataset “{_names(sorted(used.datasets))}”. {columns}"] if plain else [],
         "What left": [
             *(_describe_traffic(traffic, plain) if has_run else ["No answers: the job has not run at this site."]),
             *([f"{count(len(notes), 'message')} to the organizer. The latest: “{_short(notes[-1].note, 100)}”"] if notes else []),
+            *(["A notice to the organizer that names what your site does not share."] if traffic.has_named_withheld else []),
         ],
-        "Combined with": _describe_sums(traffic, offers, site.site),
+        "Masked together with": _describe_sums(traffic, offers, site.site),
         "Risk": _describe_risk(plain) if plain and has_run else [],
         "Warnings at approval": [] if approval is None else [_short("; ".join(one.problem for one in approval.warnings), 240)],
         "Reference": [
@@ -138,6 +139,7 @@ def _describe_decisions(job: JobRecord, decisions: Decisions) -> list[str]:
 def _describe_outcome(job: JobRecord) -> str:
     why = _short(job.why, 160)
     if job.state != "ended":
+        why = "your site has declined it" if job.state == "declined" else why  # instead of the steward's note
         return "The job has not ended, so this receipt is provisional." + (why and f" {sentence(why).rstrip('.')}.")
     return f"{describe_end(why).detail} {'' if job.ended_at is None else f'It ended on {when(job.ended_at)}.'}".strip()
 

@@ -30,6 +30,8 @@ class JobResults:
     files: dict[str, int] = field(default_factory=dict)
     """Size in bytes of each file from the hub."""
     tables: list[Table] = field(default_factory=list)
+    validation: Table | None = None
+    """The site's own result in a job that only evaluates."""
     comparison: list[Table] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """About the comparison."""
@@ -61,8 +63,8 @@ def read_results(state_dir: Path, job_id: str) -> JobResults:
     """Return the results that have arrived. Whatever cannot be read is left out."""
     results = JobResults(_list_files(state_dir, job_id, RESULTS))
     with suppress(OSError):
-        if table := parse_table(Path("result_on_your_records"), read_below(state_dir, job_id, VALIDATION, max_bytes=_MAX_TABLE_BYTES)):
-            results.tables.append(table)
+        content = read_below(state_dir, job_id, VALIDATION, max_bytes=_MAX_TABLE_BYTES)
+        results.validation = parse_table(Path("result_on_your_records"), content)
     for name in [name for name in results.files if name.endswith(".csv")][:_MAX_TABLES]:
         with suppress(OSError):
             if table := parse_table(Path(name), read_below(state_dir, job_id, RESULTS, name, max_bytes=_MAX_TABLE_BYTES)):

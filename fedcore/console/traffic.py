@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
 from fedcore.privacy.secure_aggregation.metrics import STATISTIC, TRAIN_LOSS, metric_name
+from fedcore.sites.decision import WITHHELD
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -35,6 +36,8 @@ class SiteTraffic:
     metric_reports: int = 0
     """Number of messages with unmasked metrics, including repeated ones."""
     has_comparison: bool = False
+    has_named_withheld: bool = False
+    """Whether the organizer was told which metrics stay at the site."""
     sums: dict[frozenset[int], set[int]] = field(default_factory=dict)
     """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only shared sums of metrics."""
 
@@ -52,6 +55,8 @@ class SiteTraffic:
                 case "registered":
                     samples, held_out = (0 if line.get(f"{name}_unknown") else line.get(name, 0) for name in ("samples", "eval_samples"))
                     self.samples[slot] = samples, held_out
+                case "told":
+                    self.has_named_withheld |= line.get("note", "").startswith(WITHHELD)
                 case "asked":
                     asked[slot] = line["kind"]
                 case "sent" if asked.get(slot) == "init":

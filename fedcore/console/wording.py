@@ -67,8 +67,8 @@ _TRAINING = _Work(
     "A trained model can memorize some of its records.",
 )
 _VALIDATION = _Work(
-    "Testing of a model that others train",
-    "No model updates: your site only measures how well the model predicts your records.",
+    "Testing of a model, without training it here",
+    "No totals or model updates: your site only measures how well the model predicts your records.",
     "Quality measures can give away the outcome of a person whose other values are known.",
 )
 _OTHER = _Work("A computation that the job's code defines", "Whatever the code computes from your records.")
@@ -85,9 +85,11 @@ class PlainTerms:
     @property
     def work(self) -> _Work:
         """The kind of job."""
+        if self.offer.evaluate_only:
+            return _VALIDATION
         if self.is_enforced:
             return next((work for module, work in _ANALYSES.items() if self.offer.entrypoint.startswith(module)), _OTHER)
-        return _VALIDATION if self.offer.evaluate_only else _OTHER if set(self.offer.methods) - {"train"} else _TRAINING
+        return _OTHER if set(self.offer.methods) - {"train"} else _TRAINING
 
     @property
     def headline(self) -> str:
@@ -106,7 +108,10 @@ class PlainTerms:
     def visibility(self) -> str:
         """Who sees it."""
         if self.offer.evaluate_only:
-            return "The organizer sees your site's own quality measures, unmasked. They are also in the results that every partner gets."
+            return (
+                "The organizer sees your site's own quality measures, unmasked. Other sites get them only in combination with those of "
+                "another testing site, which can then work yours out."
+            )
         if not self.offer.masked:
             return "The organizer sees your site's own answers, unmasked. Every partner gets the combined results."
         return (
@@ -138,7 +143,8 @@ class PlainTerms:
         if self.is_masked:
             return (
                 "Masking hides your site's part of each total, but not what the total itself reveals. "
-                "It fails if your partners help the organizer, or if someone poses as them."
+                "It fails if your partners help the organizer, if someone poses as them, or if they answer the same question without you, "
+                "for example in an earlier job."
             )
         exposed = "Without masking, the organizer sees your site's own figures"
         if self.level == "noisy":

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.protocol.events import RoundClosed, RoundOpened, RunStarted, SpecChanged, UpdateReceived, VersionEvaluated
+from fedcore.protocol.events import RoundClosed, RoundOpened, RunStarted, SiteEvaluated, SpecChanged, UpdateReceived, VersionEvaluated
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
@@ -63,6 +63,9 @@ def pack_results(run_dir: Path) -> bytes:
         files, omitted = _select(result_files(run_dir))
         summary |= {"files_omitted": omitted[:_MAX_FILES]} if omitted else {}
         summary |= {"metrics_omitted": sorted(events.omitted)} if events.omitted else {}
+        tested = {one.site for one in events if isinstance(one, SiteEvaluated) and one.evaluator and one.metrics}
+        if silent := [site for site in summary.get("validation_sites", ()) if site not in tested]:
+            summary["validation_sites_left_out"] = silent
         page = _with_results(page, events, summary, files)
     else:
         summary = {key: summary[key] for key in _ENDING}
@@ -139,6 +142,8 @@ def _with_results(page: Page, events: _SharedEvents, summary: Mapping[str, Any],
 
         pictures = draw_models(plots)
     notes = describe_caveats(summary)
+    if names := summary.get("validation_sites_left_out"):
+        notes.append(f"The results do not include {first_names(names, 8)}, which sent no metrics of the final model.")
     if names := summary.get("metrics_omitted"):
         notes.append(f"Values of {first_names(names, 8)} that come from a single site are left out. Only the organizer has them.")
     if omitted := summary.get("files_omitted"):

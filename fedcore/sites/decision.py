@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 NO_HUB_CODE = "this site accepts no code from the hub"
 _OFFERED_AGAIN = "a job with this name was approved automatically before, and another run or other slots would get all answers again"
 
+WITHHELD = "This site will not share"
+"""The beginning of `describe_withheld`."""
+
 
 class SiteDecision(NamedTuple):
     """The site's decision on a job."""
@@ -156,7 +159,7 @@ def describe_withheld(offer: Offer, reveal: Reveal) -> str:
         effect = " With secure aggregation, that removes these metrics for all sites"
         effect += "." if offer.cohort.organizations <= 3 else ", unless enough others share them and accept sums without this site."
     withheld += ["its comparison with training alone"] if offer.has_baselines and not reveal.comparison else []
-    return f"This site will not share {', '.join(withheld)[:400]}.{effect}" if withheld else ""
+    return f"{WITHHELD} {', '.join(withheld)[:400]}.{effect}" if withheld else ""
 
 
 def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:

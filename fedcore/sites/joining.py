@@ -96,17 +96,21 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
             raise ValueError(f"{error}\nTo declare the table's format, repeat this command with --format KEY=VALUE") from None
         if missing := [column for column in (checked.person, *(checked.columns or ())) if column and column not in table.columns]:
             raise ValueError(f"{path} has no column {', '.join(missing)}; its columns: {', '.join(table.columns)}")
-        if table_format:
-            _write_format(path, table_format)
-    return f"{path}, with {len(table):,} rows and the columns {', '.join(table.columns)}"
+        saved = f"; its format is saved in {_write_format(path, table_format)}" if table_format else ""
+    return f"{path}, with {len(table):,} rows and the columns {', '.join(table.columns)}{saved}"
 
 
-def _write_format(path: Path, settings: Mapping[str, Any]) -> None:
+def _write_format(path: Path, settings: Mapping[str, Any]) -> Path:
     target = path / "format.yaml" if path.is_dir() else find_format_file(path)
     merged = read_format(target if path.is_dir() else path, settings).model_dump(mode="json", by_alias=True, exclude_unset=True)
     if not path.is_dir() and target.stem == "format":  # other tables in the folder use that one
         target = path.with_name(f"{path.stem}.format.yaml")
-    write_atomically(target, yaml.safe_dump(merged, sort_keys=False, allow_unicode=True))
+    try:
+        write_atomically(target, yaml.safe_dump(merged, sort_keys=False, allow_unicode=True))
+    except OSError as error:
+        advice = "link or copy the table into a folder that you can write to, and name that path instead"
+        raise ValueError(f"cannot save the format in {target}: {error.strerror}; {advice}") from None
+    return target
 
 
 def _tidy(names: Sequence[str]) -> list[str]:

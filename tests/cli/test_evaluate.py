@@ -36,6 +36,19 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
     assert {"f1", "roc_auc", "calibration_slope"} <= set(spec.study.metrics)
 
 
+def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeypatch, capsys):
+    sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
+    workers, security = {"replicas": 3, "evaluators": 1, "sites": sites}, {"secureAggregation": {"mode": "off"}}
+    job = trained({"entrypoint": "fedcore.tasks.synthetic:task"}, workers=workers, security=security)
+    (tmp_path / "job.yaml").write_text(job.model_dump_json(by_alias=True, exclude_unset=True))
+    (tmp_path / "model.safetensors").touch()
+    monkeypatch.setattr("fedcore.cli.evaluation_project.find_run", lambda *_, **__: tmp_path)
+    monkeypatch.setattr("fedcore.cli.evaluation_project.find_model", lambda *_, **__: tmp_path / "model.safetensors")
+    for named, warning in ("c,d", ""), ("b, c", "warning: b took part in the training"):
+        with evaluation_project("run", None, best=False, ships=True, sites=named):
+            assert capsys.readouterr().err.partition(",")[0] == warning
+
+
 def test_statistics_have_no_model():
     with pytest.raises(ValueError, match="no model to evaluate"):
         evaluation_job(trained({"analysis": "statistics"}), "model", "0" * 64, ships=False)

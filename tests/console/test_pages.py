@@ -36,10 +36,11 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     [
         ({}, "according to the code's author", "built into FedCore"),
         ({"masked": False, "cohort": None}, "own answers, unmasked", "answers are masked"),
-        ({"masked": False, "cohort": None, "evaluate_only": True}, "also in the results that every partner gets", "untrained model"),
+        ({"masked": False, "cohort": None, "evaluate_only": True}, "only in combination", "untrained model"),
         ({"disclosure": "detailed"}, "even to an honest organizer", "Your files stay here"),
         ({"privacy": PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)}, "epsilon, is 2", "have to trust"),
         ({}, "but not what the total itself reveals", "Without masking"),
+        ({}, "if they answer the same question without you", "Without masking"),
         ({"masked": False, "cohort": None}, "easier to single out a person", "Masking hides"),
         ({"epochs": 10}, "hardly hides your part", "Random noise"),
     ],
@@ -49,6 +50,14 @@ def test_the_words_follow_the_terms(site, terms, said, unsaid):
     site.ask_with_code(**terms)
     text = site.get(REQUEST).text
     assert (said in text, unsaid in text, "There is no sandbox" in text) == (True, False, True)
+
+
+def test_a_validation_of_a_built_in_model_is_not_described_as_its_fit(site):
+    roles = {"evaluate_only": True, "rounds": 0, "validation_sites": ["clinic", "north"]}
+    site.ask(masked=False, cohort=None, methods=[], settings={}, algorithm="fedavg", metrics=["roc_auc"], **roles)
+    text = site.read_request().text
+    assert all(said in text for said in ("Testing of a model", "only measures how well", "clinic, north", "decline instead"))
+    assert not any(unsaid in text for unsaid in ("is fitted", "Totals can give away", "No other site"))
 
 
 def test_opening_a_request_starts_its_trial_and_the_page_reloads_only_while_it_has_no_fields(site):

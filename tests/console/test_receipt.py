@@ -1,7 +1,10 @@
 """Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real runs."""
 
 from fedcore.console.receipt import make_receipt
+from fedcore.sites.decision import describe_withheld
 from fedcore.sites.gate.audit import AUDIT
+from fedcore.sites.policy import Reveal
+from tests.console.served import REQUEST
 
 
 def rows(site):
@@ -24,7 +27,7 @@ def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
     site.log("asked", kind="evaluate", round=3)
     site.log("summed", round=3, members=[0, 1, 2])
     assert rows(site)["What left"].startswith("4 masked answers, 400 B in all.")
-    assert rows(site)["Combined with"].startswith("north, south (2 answers). north, the organizer (1 answer). The partners varied.")
+    assert rows(site)["Masked together with"].startswith("north, south (2 answers). north, the organizer (1 answer). The partners varied.")
 
 
 def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
@@ -35,7 +38,7 @@ def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
     site.log("sent", version=1, report={"scores": [{"metrics": {"accuracy": 1}}]})
     assert rows(site)["What left"].startswith("1 unmasked answer, 100 B")
     assert "1 set of quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
-    assert rows(site)["Combined with"].startswith("Nobody.")
+    assert rows(site)["Masked together with"].startswith("Nobody.")
 
 
 def test_a_later_offer_does_not_change_the_receipt(site):
@@ -98,6 +101,20 @@ def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
     assert rows(site) | later | {"Reference": ""} == before | later | {"Reference": ""}
     site.ask(("north", "west"), purpose="Plan beds.", restarts=1, phase="Running")
     site.approve()
-    assert (rows(site)["Stated purpose"], rows(site)["Partners"]) == ("Find risk factors. Plan beds.", "north, south, west")
-    assert rows(site)["Combined with"].startswith("north, south or west (1 answer). The partners varied.")
+    assert (rows(site)["Stated purpose"], rows(site)["Other sites asked"]) == ("Find risk factors. Plan beds.", "north, south, west")
+    assert rows(site)["Masked together with"].startswith("north, south or west (1 answer). The partners varied.")
     assert not any("Forged" in site.get(page).text for page in ("history", "history/study", "datasets"))
+
+
+def test_a_receipt_mentions_the_notice_of_withheld_metrics(site):
+    site.ask_with_code()
+    assert "does not share" not in rows(site)["What left"]
+    site.log("told", note=describe_withheld(site.job.offer, Reveal(metrics=())))
+    assert "names what your site does not share" in rows(site)["What left"]
+
+
+def test_the_note_of_a_steward_who_declines_is_not_the_outcome(site):
+    site.ask()
+    site.post(f"{REQUEST}/decline", note="Changed my mind.")
+    site.look()
+    assert rows(site)["Outcome"].endswith("provisional. Your site has declined it.")

@@ -105,7 +105,7 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
     rows = pooled_rows(study)
     for table in results(study, "statistics", "statistics.csv"):
         expected = np.transpose([rows[NUMBERS].count(), rows[NUMBERS].mean(), rows[NUMBERS].std(ddof=0)])
-        np.testing.assert_allclose(table.loc[NUMBERS, ["values", "mean", "deviation"]], expected, rtol=1e-9)
+        np.testing.assert_allclose(table.loc[NUMBERS, ["values", "mean", "population SD"]], expected, rtol=1e-9)
     fit = logit("ill ~ age + sex + painless + oldpeak", rows).fit(disp=False, tol=1e-12)
     found = [table[["coefficient", "std_error"]] for table in results(study, "regression", "coefficients.csv")]
     error = np.abs(np.array(found) / np.transpose([fit.params, fit.bse]) - 1).max()

@@ -9,6 +9,7 @@ from fedcore.engine.checkpoint import EngineState
 from fedcore.protocol.messages import FaultCode, Hello, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection
 
+NO_INTERVAL = {"intervals": {"accuracy": "mean of sites"}}
 FULL = {"percent": 100}
 
 
@@ -312,7 +313,7 @@ def test_evaluation_is_the_weighted_mean_on_the_averaged_model(bottle):
         job.submit(index, 2, metrics={"accuracy": accuracy}, eval_samples=samples)
     selection = {"main_metric": "accuracy", "mode": "max", "best_version": 1}
     assert job.events("evaluated") == [
-        {"version": 1, "samples": 30, "workers": 2, "metrics": {"accuracy": pytest.approx(0.7)}, **selection}
+        {"version": 1, "samples": 30, "workers": 2, "metrics": {"accuracy": pytest.approx(0.7)}, **selection, **NO_INTERVAL}
     ]
 
 
@@ -330,7 +331,7 @@ def test_a_measurement_weighs_no_more_than_the_registered_held_out_data(bottle):
         assert job.submit(index, 2, metrics={"accuracy": [1.0, 0.5, 0.0][index]}, eval_samples=10**8).result == "accepted"
     selection = {"main_metric": "accuracy", "mode": "max", "best_version": 1}
     assert job.events("evaluated") == [
-        {"version": 1, "samples": 40, "workers": 2, "metrics": {"accuracy": pytest.approx(0.625)}, **selection}
+        {"version": 1, "samples": 40, "workers": 2, "metrics": {"accuracy": pytest.approx(0.625)}, **selection, **NO_INTERVAL}
     ]
     for index in range(3):
         assert job.task(index).kind is TaskKind.EVALUATE

@@ -116,3 +116,11 @@ def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, t
 
     write_run(tmp_path, list(map(report, two_rounds)))
     assert ("during training" in packed(tmp_path)[REPORT]) == shared
+
+
+def test_the_sites_learn_which_validation_site_is_not_in_the_result(tmp_path, two_rounds, monkeypatch):
+    monkeypatch.setattr("fedcore.reporting.site_results.find_spec", lambda _: False)
+    first, *events, end = two_rounds
+    tested = make_event("site_evaluated", version=2, site="bank", samples=50, model="federated", metrics={"f1": 0.5}, evaluator=True)
+    write_run(tmp_path, [first.model_copy(update={"workers": 2, "evaluators": 2}), *events, tested, end])
+    assert "The results do not include clinic, which" in packed(tmp_path)[REPORT]

@@ -252,7 +252,7 @@ def evaluate(
     from fedcore.cli.evaluation_project import evaluation_project
     from fedcore.cli.hub import reporting_errors
 
-    with reporting_errors(), evaluation_project(run, project, best=best, ships=True) as made:
+    with reporting_errors(), evaluation_project(run, project, best=best, ships=True, sites=sites) as made:
         submit(
             made.file,
             name=name,

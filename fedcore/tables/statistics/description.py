@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from fedcore.tables.schema import Column
     from fedcore.tables.statistics.summary import Summary
 
+_FIGURES = ("mean", "population SD", "approx. 5 %", "approx. median", "approx. 95 %")
+
 
 class StatisticsTable(NamedTuple):
     """A table of statistics, whose first row is its header."""
@@ -36,7 +38,7 @@ def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
     if len(summaries) == 1 and summaries[0].by:
         return StatisticsTable("Table 1", [list(map(printable, row)) for row in table_one(summaries[0])], [])
     schema, several = Schema.combine(summaries), len(summaries) > 1
-    rows = [["column", "kind", "values", "missing", "mean", "deviation", "5 %", "median", "95 %", "mean at each site"]]
+    rows = [["column", "kind", "values", "missing", *_FIGURES, "mean at each site"]]
     rows += [_row(printable(name), column) for name, column in schema.columns.items()]
     records = sum(filter(None, schema.rows))
     title = f"{records} records" if records else "too few people"
@@ -91,7 +93,7 @@ def _row(name: str, column: Column) -> list[str]:
 def result_files(summary: Summary) -> dict[str, str]:
     """Return a job's totals as CSV files with all digits, by their names. The deviation of dates is in days."""
     schema = Schema.combine([summary])
-    head = ("column", "kind", "sites", "values", "missing", "mean", "deviation", "5 %", "median", "95 %", "caveat")
+    head = ("column", "kind", "sites", "values", "missing", *_FIGURES, "caveat")
     columns: list[Sequence[object]] = [head]
     categories: list[Sequence[object]] = [("column", "category", "at least", "at most", "of records", "% at least", "% at most", "caveat")]
     small = SMALL_SITES if _may_omit_sites(summary) else ""
