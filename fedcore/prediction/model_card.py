@@ -51,7 +51,8 @@ def model_card(model: TableModel, file: Path) -> str:
 
 def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
     summary, spec = read_summary(run_dir), load_job(run_dir / JOB).spec
-    facts: dict[str, object] = {"job": summary["job"], "result": f"{summary['phase']}: {summary['message']}".removesuffix(": ")}
+    message = "" if is_best else summary["message"]  # it describes the last model
+    facts: dict[str, object] = {"job": summary["job"], "result": f"{summary['phase']}: {message}".removesuffix(": ")}
     if spec.study is not None:
         facts |= {"study": spec.study.title, "purpose": spec.study.purpose, "contact": spec.study.contact}
     selected, caveats = summary.get("best", {}) if is_best else summary, describe_caveats(summary)

@@ -86,6 +86,22 @@ class TableModel(ABC):
         check_treatments(unknown_categories, absent_columns)
         return self._predict(table.with_columns(select_columns(table, list(self.columns), absent_columns)), unknown_categories)
 
+    def describe_gaps(self, table: pl.DataFrame) -> list[str]:
+        """Return warnings about columns from which `predict` learns less than it seems to.
+
+        Parameters
+        ----------
+        table : polars.DataFrame
+            A table that `predict` accepts.
+
+        Returns
+        -------
+        list of str
+            One for each column without usable values, or with unknown categories. None for a regression, which predicts null there.
+        """
+        del table
+        return []
+
     @abstractmethod
     def files(self) -> dict[str, bytes]:
         """Return the model in a standard format, and its preprocessing as JSON, by file name."""
@@ -169,6 +185,9 @@ class _EncodedModel(TableModel):
 
     def files(self) -> dict[str, bytes]:
         return {"preprocessing.json": _to_json(self._description.model_dump())}
+
+    def describe_gaps(self, table: pl.DataFrame) -> list[str]:
+        return self._description.describe_gaps(table)
 
     def _describe_column(self, name: str) -> str:
         description = self._description

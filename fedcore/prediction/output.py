@@ -15,7 +15,13 @@ if TYPE_CHECKING:
     import polars as pl
 
 
-def write_predictions(predict: Callable[[pl.DataFrame], pl.DataFrame], source: Path, output: Path | None, keep: Sequence[str]) -> None:
+def write_predictions(
+    predict: Callable[[pl.DataFrame], pl.DataFrame],
+    source: Path,
+    output: Path | None,
+    keep: Sequence[str],
+    describe_gaps: Callable[[pl.DataFrame], list[str]] = lambda _: [],
+) -> None:
     """Write the columns ``keep`` of a table and its predictions to a CSV or Parquet file, or to standard output.
 
     Without ``keep``, the rows are numbered from 1, so that a row without a prediction is not an empty line, which readers skip.
@@ -33,9 +39,11 @@ def write_predictions(predict: Callable[[pl.DataFrame], pl.DataFrame], source: P
     predictions = predict(table)
     if taken := [name for name in keep if name in predictions.columns]:
         raise ValueError(f'cannot keep the column "{taken[0]}", because the predictions have that name; rename it')
+    for warning in describe_gaps(table):
+        print(warning, file=sys.stderr)
     if incomplete := predictions.to_series().null_count():
         if incomplete == table.height:
-            raise ValueError("no row has a value in all columns that the model needs; fill them in, or fit a model without them")
+            raise ValueError("no row has a value that the model knows in all of its columns; check their codes, or fill them in")
         print(f"note: no prediction for {incomplete} of {table.height} rows, because of missing values", file=sys.stderr)
     result = select_columns(table, list(dict.fromkeys(keep))).hstack(predictions) if keep else predictions.with_row_index("row", 1)
     if output is None:

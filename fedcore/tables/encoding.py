@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import numpy as np
 from pydantic import BaseModel, ConfigDict, PositiveFloat
 
-from fedcore.tables.categories import MISSING, TREATMENTS, category_codes, find_lookalikes
+from fedcore.tables.categories import MISSING, TREATMENTS, as_categories, category_codes, find_lookalikes
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
@@ -86,6 +86,25 @@ class TableEncoding(BaseModel):
         for name in self.features:
             names += [f"{name}={category}" for category in self.categories[name]] if name in self.categories else [name]
         return names
+
+    def encode_target(self, column: pl.Series) -> NDArray[np.float32]:
+        """Encode an outcome like `encode_column`. An unknown class is always an error, since leaving it out would bias every metric."""
+        if column.name in self.categories:
+            category_codes(column, self.categories[column.name], remedy="correct the table, because no treatment applies to an outcome")
+        return self.encode_column(column)
+
+    def describe_gaps(self, table: pl.DataFrame) -> list[str]:
+        """Return a warning for each feature in a table that has no values, or has unknown categories that count as missing."""
+        warnings = []
+        for column in (table[name] for name in self.features if name in table.columns and table.height):
+            values = (as_categories(column) if column.name in self.categories else column).count()
+            if not (known := int(np.sum(~np.isnan(self.encode_column(column, "missing"))))):
+                warnings.append(f'warning: the column "{column.name}" has no value that the model can use')
+            elif column.name in self.categories and known < values:
+                warnings.append(
+                    f'warning: unknown categories of "{column.name}" count as missing in {values - known} of {len(column)} rows'
+                )
+        return warnings
 
     def describe_lookalikes(self) -> list[str]:
         """Return a warning for each column in which the sites may spell a category differently."""

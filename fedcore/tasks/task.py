@@ -288,7 +288,7 @@ class Context:
     dataset : DatasetRules or None
         The site's rules for this data; None if the worker has no policy.
     log : callable (str) -> None
-        Writes one line to the worker's log.
+        Writes one line to the worker's log. ``fedcore run`` repeats lines that start with ``warning: `` at the end of the run.
     private : bool, default False
         Whether the job has ``spec.privacy`` for records or patients; also on a worker that only evaluates, although it adds no noise.
     state : dict of str to ndarray

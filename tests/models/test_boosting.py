@@ -274,9 +274,12 @@ def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
 
 @pytest.mark.parametrize("classes", ["ab", "az", "yz", "xyz"])
 def test_the_number_of_validation_samples_does_not_count_the_classes_of_the_model(classes):
-    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x", "unknownCategories": "missing"}
+    given = {"target": "y", "objective": "binary" if len(classes) == 2 else "multiclass", "features": "x"}
     model = small([{"x": range(4 * len(classes)), "y": list(classes) * 4}], 1, **given).weights
-    evaluated = BoostingTask(Context(1, 1, 0, given), pl.DataFrame({"x": range(20), "y": ["a"] * 3 + ["b"] * 17})).evaluate(model)
+    site = BoostingTask(
+        Context(0, 1, 0, given | {"validationFraction": "0.5"}), pl.DataFrame({"x": range(40), "y": ["a"] * 9 + ["b"] * 31})
+    )
+    evaluated = site.evaluate(model)
     binary = ["brier_score", "calibration", "calibration_slope", "calibration_intercept"] if len(classes) == 2 else []
     assert (evaluated.samples, set(evaluated.statistics)) == (20, {"loss", "accuracy", "roc_auc", *binary})
 
@@ -288,6 +291,22 @@ def test_a_validation_site_names_an_unknown_category_only_in_its_own_log(column)
     with pytest.raises(TaskRefusedError, match=f'column "{column}".*"rare"') as caught:
         site.evaluate(small([table], 1, **given).weights)
     assert "rare" not in caught.value.message
+
+
+def test_unknown_categories_can_count_as_missing_with_a_warning_but_unknown_classes_cannot():
+    given, table = (
+        {"target": "y", "objective": "binary", "features": "x, z", "categorical": "x"},
+        {"x": ["a", "b"], "z": [1, 2], "y": [0, 1]},
+    )
+    model, lines = small([table], 1, **given).weights, []
+    context = Context(0, 0, 0, given | {"unknownCategories": "missing"}, log=lines.append)
+    assert BoostingTask(context, pl.DataFrame(table | {"x": ["a", "c"], "z": [None, None]})).evaluate(model).samples == 2
+    assert lines == [
+        'warning: unknown categories of "x" count as missing in 1 of 2 rows',
+        'warning: the column "z" has no value that the model can use',
+    ]
+    with pytest.raises(TaskRefusedError, match="no treatment applies to an outcome"):
+        BoostingTask(context, pl.DataFrame(table | {"y": [0, 2]})).evaluate(model)
 
 
 def test_a_site_declines_a_model_of_other_columns():

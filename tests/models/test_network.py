@@ -86,6 +86,8 @@ def test_what_does_not_fit_is_refused(context, changes, text):
 def test_unknown_categories_can_count_as_missing(context):
     context = replace(context, replicas=0, parameters={"target": "ill", "unknownCategories": "missing"})
     assert network(context, categories={"ward": ["Zug", "a b"]}).eval_samples() == 150
+    with pytest.raises(TaskRefusedError, match="no treatment applies to an outcome"):
+        network(context, classes=[1, 2])
 
 
 def site_task(context):

@@ -178,7 +178,7 @@ def test_a_subset_can_leave_out_rows_in_which_the_formula_is_undefined():
     job = {"model": "linear", "formula": "level ~ log(x)"}
     run = fit(subset="x > 0", **job)
     assert run.files["coefficients.csv"] == fit(ROWS.filter(pl.col("x") > 0), **job).files["coefficients.csv"]
-    assert ("rows outside the subset", str((ROWS["x"] <= 0).sum())) in read(run, "fit").rows()
+    assert ("complete rows outside the subset", str((ROWS["x"] <= 0).sum())) in read(run, "fit").rows()
 
 
 def test_an_evaluation_has_the_metrics_of_the_predictions(tmp_path):
@@ -217,6 +217,13 @@ def test_a_table_that_does_not_fit_the_model_is_refused():
     assert np.isfinite(predictions(run, table, allow_unknown=True)).tolist() == is_known.to_list()
     found = evaluate(run.weights, table, unknownCategories="missing", **LOGISTIC)
     assert found.metrics == evaluate(run.weights, table.filter(is_known), **LOGISTIC).metrics
+
+
+@pytest.mark.parametrize("job", [LOGISTIC | {"formula": "code == 2 ~ x"}, COX | {"formula": "Surv(days, code == 2) ~ x"}])
+def test_no_option_lets_other_codes_of_the_outcome_count_as_non_events(job):
+    table = ROWS.with_columns(code=pl.col("sick") + 1)
+    with pytest.raises(TaskRefusedError, match="code == 2 is the same in all rows"):
+        evaluate(fit(table, **job).weights, table.with_columns(code="sick"), unknownCategories="missing", **job)
 
 
 def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_path):

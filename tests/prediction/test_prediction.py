@@ -146,3 +146,10 @@ def test_other_and_damaged_models_are_refused(files, tmp_path):
         save_file(weights, path)
         assert text in fedcore("predict", path, files[0], code=2)
     assert "damaged" in fedcore("predict", files[0], path, code=2)
+
+
+@pytest.mark.parametrize("name", ["boosting-binary", "network-binary"])
+def test_a_column_without_values_causes_a_warning(files, name, tmp_path, capsys):
+    draw_table(0).with_columns(ward=None).write_csv(tmp_path / "empty.csv")
+    command().main(["predict", str(train(name, files)), str(tmp_path / "empty.csv")], standalone_mode=False)
+    assert 'warning: the column "ward" has no value' in capsys.readouterr().err

@@ -109,4 +109,5 @@ def test_a_cox_model_and_its_validation(tmp_path):
     text = report(tmp_path, tmp_path / "validation", tmp_path / "fit")
     for expected in "stratified by site, with Efron's", "hazard ratio (95% CI)", "final model of cox was applied", "do not show whether":
         assert expected in text
+    assert "Only each site's own log has their number" in text
     assert "not from any job in this report" in report(tmp_path, tmp_path / "validation")

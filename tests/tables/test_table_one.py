@@ -84,6 +84,15 @@ def test_suppressed_counts_become_ranges_that_contain_the_truth(site, seed):
             assert int(bounds[0]) <= (rows["ward"] == ward).sum() <= int(bounds[-1])
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_missing_values_have_a_range_if_records_are_withheld(site, seed):
+    tables = [draw([seed, rows], rows) for rows in (60, 80, 900)]
+    tables = [table.with_columns(ward=pl.when(pl.col("age").is_not_null()).then("ward")) for table in tables]
+    for cell, rows in zip(table_one(site, tables)["ward: missing, n (%)"], groups_of(tables), strict=False):
+        bounds = cell.partition(" (")[0].split(" to ")
+        assert int(bounds[0]) <= rows["ward"].null_count() <= int(bounds[-1])
+
+
 def stages(*counts):
     return draw(0, sum(counts)).with_columns(stage=np.repeat([1, 3, 4], counts))
 

@@ -70,7 +70,7 @@ class BoostingTask:
             for part in map(np.sort, np.split(order, [held_out]))
         )
         # At a site that trains, a rare category may be among the held-out rows only, which is no mistake.
-        self._refuses_unknown = context.evaluate_only and options.unknown_categories == "error"
+        self._only_evaluates, self._log = context.evaluate_only, context.log
 
     def samples(self) -> int:
         """Return the number of training rows."""
@@ -194,14 +194,15 @@ class BoostingTask:
         Raises
         ------
         TaskSetupError
-            A worker that only evaluates has a category or class that the model does not know, and ``unknownCategories`` is ``error``.
-            Otherwise, such a category counts as missing, and the rows of such a class are left out.
+            A worker that only evaluates has a class that the model does not know, or such a category while ``unknownCategories`` is
+            ``error``. Otherwise, such a category counts as missing, and the rows of such a class are left out.
         """
         rows = self._validation
         with _checking():
             rows.follow(weights)
-        if self._refuses_unknown:
-            rows.check_categories()
+        if self._only_evaluates:
+            for warning in rows.check_categories():
+                self._log(warning)
         if not len(rows):
             return Evaluated(0)
         known = ~np.isnan(rows.target)
@@ -262,13 +263,15 @@ class _Rows:
         self.target = self._encoding.encode_column(self._table[options.target], "missing")
         self.margins = np.tile(model["base"].astype(np.float64), (len(self), 1))
 
-    def check_categories(self) -> None:
-        """Raise `TaskRefusedError` if the model does not know a category of these rows."""
+    def check_categories(self) -> list[str]:
+        """Return warnings about gaps. Raise `TaskRefusedError` for an unknown class, or for an unknown category that is not allowed."""
         try:
-            for name in self._options.named:
-                self._encoding.encode_column(self._table[name])
+            self._encoding.encode_target(self._table[self._options.target])
+            for name in self._options.categorical:
+                self._encoding.encode_column(self._table[name], self._options.unknown_categories)
         except TableError as error:
             raise TaskRefusedError(error.message, error.detail) from None
+        return self._encoding.describe_gaps(self._table)
 
     def find_leaves(self, nodes: Weights, max_depth: int) -> NDArray[np.intp]:
         """Check a table of nodes, and return each row's leaves."""

@@ -40,7 +40,7 @@ class TableNetwork:
     Parameters
     ----------
     context : Context
-        The worker and its data. With the task parameter ``unknownCategories: missing``, an unknown category counts as a missing value.
+        The worker and its data. With the task parameter ``unknownCategories: missing``, an unknown category of a feature counts as missing.
     target : str or polars.Expr
         The column to predict, or an expression such as ``(pl.col("stage") > 0).alias("ill")``. Rows without a value are left out. The
         columns that it reads are never features.
@@ -97,7 +97,7 @@ class TableNetwork:
         table = read_table(site_table(context))
         try:
             outcome = select_columns(table, columns).select(target).to_series()
-            encoded = description.encode_column(outcome, unknown)
+            encoded = description.encode_target(outcome)
             is_known = np.isfinite(encoded)
             table, encoded = table.filter(is_known), encoded[is_known]
             features = description.one_hot(table, unknown)
@@ -105,6 +105,8 @@ class TableNetwork:
             raise TaskRefusedError(error.message, error.detail) from None
         if not is_known.all():
             context.log(f"left out {np.sum(~is_known)} rows without a value of {name}")
+        for warning in description.describe_gaps(table):
+            context.log(warning)
         truth = encoded if classes is not None else outcome.filter(is_known).cast(float).to_numpy()
         held_out = _hold_out(table, context, 1 if context.evaluate_only else validation_fraction)
         self._features, self._target = features[~held_out], encoded[~held_out]

@@ -46,6 +46,11 @@ class RegressionEvaluator:
         self._formula = self._settings.formulas["fit"]
         self._rows = self._select()
         self._check_comparisons()
+        if (rows := self._rows).count < len(table):
+            reasons = f"{rows.dropped} have missing values" + f", and {len(rows.left_out)} more are outside the subset" * bool(
+                len(rows.left_out)
+            )
+            context.log(f"warning: the evaluation uses {rows.count} of {len(table)} rows; {reasons}")
 
     def samples(self) -> int:
         """Return the number of complete rows."""
@@ -65,7 +70,7 @@ class RegressionEvaluator:
             for own, known in zip(codes, levels, strict=True):
                 is_known[rows.is_used] &= known is None or own != MISSING
             if unknown := rows.count - int(is_known.sum()):
-                self._context.log(f"left out {unknown} rows with categories that the model does not know")
+                self._context.log(f"warning: left out {unknown} rows with categories that the model does not know")
                 rows = self._select(is_known)
             model = SiteModel(self._settings.model, rows, levels)
             if rows.is_guarded:
@@ -77,6 +82,10 @@ class RegressionEvaluator:
 
     def _check_comparisons(self) -> None:
         """Look for signs of other codes. The model does not know the categories of a column that it only compares."""
+        outcome, model, events = self._formula.outcome, self._settings.model, self._rows.outcome
+        # `unknownCategories` does not apply here: if the site has other codes, every row would count as the same outcome.
+        if outcome.comparisons and model in {"logistic", "cox"} and (not events.any() or (model == "logistic" and events.all())):
+            raise self._refusal(DeclinedError(f"{outcome.name} is the same in all rows; use the codes of the training for the outcome"))
         for comparison, (is_never, is_always) in zip(self._formula.comparisons(), self._rows.is_constant, strict=True):
             operation, *operands = comparison.expression
             is_absent = {"==": is_never, "%in%": is_never, "!=": is_always}.get(operation, False)

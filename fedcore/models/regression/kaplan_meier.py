@@ -68,7 +68,7 @@ class KaplanMeier(PooledAnalysis):
         files["survival_curves.svg"] = survival_plot(f"Survival ({100 * self.confidence:g}% CI)", self.formula.time.name, points)
         message = f"survival curves of {totals['rows']} rows with {count(int(events.sum()), 'event')} at {count(totals['sites'], 'site')}"
         message += f"; {totals['dropped']} with missing values dropped"
-        message += f"; {totals['left_out']} outside the subset" if self.formula.subset else ""
+        message += f"; {totals['left_out']} more outside the subset" if self.formula.subset else ""
         return Done({"times": times, "survival": survival}, self.warn(message, state["warnings"]), evaluate=False)
 
     def _groups(self, state: Any) -> list[str]:

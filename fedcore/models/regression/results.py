@@ -81,7 +81,7 @@ class FitResults:
         facts = {"model": self._model, "outcome": formula.outcome.name}
         facts |= {"stratified by": self._strata, "ties": "Efron"} if self._strata else {}
         facts |= {"sites": self._sites, "rows": self._rows, "rows with missing values, dropped": totals["dropped"]}
-        facts |= {"subset": formula.subset.name, "rows outside the subset": totals["left_out"]} if formula.subset else {}
+        facts |= {"subset": formula.subset.name, "complete rows outside the subset": totals["left_out"]} if formula.subset else {}
         facts |= {} if self._model == "linear" else {"events": round(self._state["events"])}
         for variable, levels in zip(formula.predictors, self._state["levels"], strict=True):
             facts |= {f"reference of {variable.name}": f"{variable.name}[{levels[0]}]"} if levels else {}

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, natural_order, one_line
+from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.protocol.reasons import EndReason
 from fedcore.reporting.html_page import number
 from fedcore.reporting.intervals import describe_intervals
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -80,6 +82,8 @@ def _regression(job: StudyJob) -> Iterator[str]:
         if "stratified by" in fit:
             yield f"The model was stratified by {fit['stratified by']}, with {fit['ties']}'s method for ties."
         yield f"Records with missing values were excluded (n = {fit['rows with missing values, dropped']})."
+        if outside := fit.get("complete rows outside the subset"):
+            yield f"That count covers all records, eligible or not; of the complete ones, {outside} were outside the subset."
         if "ridge penalty" in fit:
             yield f"A ridge penalty of {fit['ridge penalty']} was applied, so there are no confidence intervals or tests."
         else:
@@ -87,6 +91,8 @@ def _regression(job: StudyJob) -> Iterator[str]:
             yield f"Coefficients have {level} {method} intervals; standard errors are {fit['standard errors']}."
     if "survival.csv" in job.files:
         yield f"Kaplan-Meier curves were estimated from the counts in time bins of {_holders(job)}."
+        level = 100 * float((job.spec.strategy.parameters if job.spec.strategy else {}).get("confidence", 0.95))
+        yield f"They exclude records that lack one of their own columns. Curves and medians have {level:g}% log-log intervals."
         yield _settings("Settings", parameters)
     if subset := parameters.get("subset"):
         yield f"Only records with {one_line(subset)} were analyzed."
@@ -140,8 +146,14 @@ def _evaluation(job: StudyJob) -> Iterator[str]:
         trained = job.source.job
         which = f"best model (round {trained.history.best_round})" if job.source.is_best else "final model"
         yield f"The {which} of {trained.name} was applied without refitting."
+    parameters = job.spec.task.parameters
+    if job.spec.task.worker_entrypoint == BUILT_IN_ANALYSES["regression"].task:
+        subset = f", and those without {one_line(parameters['subset'])}," if parameters.get("subset") else ""
+        yield f"Records with missing values{subset} were excluded. Only each site's own log has their number."
+    if parameters.get("unknownCategories") == "missing":
+        yield "Unknown categories of predictors counted as missing values."
     known = job.source.job.spec.task.parameters if job.source else {}
-    yield _settings("Task parameters", {name: value for name, value in job.spec.task.parameters.items() if known.get(name) != value})
+    yield _settings("Task parameters", {name: value for name, value in parameters.items() if known.get(name) != value})
 
 
 def _performance(job: StudyJob) -> Iterator[str]:
@@ -157,3 +169,7 @@ def _performance(job: StudyJob) -> Iterator[str]:
         yield f"For {_join(alone)}, it was compared with a model trained there alone."
     evaluations = job.tests.values() if job.kind == "evaluation" else [latest]
     yield describe_intervals(pair for one in evaluations for pair in (one.intervals or {}).items())
+    if any(isinstance(interval, ConfidenceInterval) for one in evaluations for interval in (one.intervals or {}).values()):
+        yield "These intervals assume that each sample is from a different person."
+    if job.kind == "evaluation" and any("roc_auc" in one.metrics for one in evaluations):
+        yield "The AUC was computed from binned scores, which can change its third decimal."

@@ -29,7 +29,7 @@ _WARNINGS = ("warnings.csv", "curve_warnings.csv")
 _SYMBOLS = {"p_value": "p", "chi_squared": "χ²", "f_statistic": "F", "degrees_of_freedom": "df", "i_squared": "I²", "tau_squared": "τ²"}
 _PROTECTIONS = (
     "With secure aggregation, the organizer receives only sums over several participants. These sums and the models can still reveal "
-    "something about individuals; only differential privacy bounds that. Each site's thresholds are in its own policy and receipt. "
+    "something about individuals; only differential privacy bounds that. Sites set their own thresholds, which this report does not know. "
     "This report can show results of single sites, so ask them before you publish it."
 )
 _TRIPOD = (

@@ -29,6 +29,8 @@ _ENDED = re.compile(r'\bworker_ended\b.*\b(?:crashed|invalid)\b.*\bmessage"?[=:]
 """The log record, as text or JSON, with which a worker exits after an error."""
 _DROPPED = re.compile(r'\bmetric_dropped\b.*?\bname"?[=:] ?("(?:[^"\\]|\\.)*"|\S+)')
 """The log record, as text or JSON, of a metric that a worker has left out."""
+_TASK_WARNING = re.compile(r'\btask\b.*?\bmessage"?[=:] ?("warning: (?:[^"\\]|\\.)*")')
+"""The log record, as text or JSON, of a line that a task has logged as a warning."""
 
 
 def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path | None = None) -> list[str]:
@@ -56,7 +58,7 @@ def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path
         lines.append(f"  {summary['message']}")
     lines += [f"  {sentence}" for sentence in describe_caveats(summary)]
     run_dir = Path(summary["run_dir"])
-    lines += _dropped_metrics(run_dir / LOGS) + _untrained_layers(run_dir / LOGS)
+    lines += _dropped_metrics(run_dir / LOGS) + _untrained_layers(run_dir / LOGS) + _task_warnings(run_dir / LOGS)
     if phase == Phase.FAILED:
         lines += _task_error(run_dir / LOGS)
     if phase == Phase.SUCCEEDED:
@@ -146,6 +148,17 @@ def _untrained_layers(logs: Path) -> list[str]:
     workers = [log.stem for log in sorted(logs.glob("worker-*.log")) if any(_lines_with(log, "personal_untrained"))]
     warning = f"  Warning {first_names(workers, _FEW)} evaluated with untrained personal layers, so the test metrics are misleading"
     return [warning] if workers else []
+
+
+def _task_warnings(logs: Path) -> list[str]:
+    """Return the first warnings that tasks have logged, such as those about rows that they have left out."""
+    found = dict.fromkeys(
+        f"  Warning {log.stem}: {printable(json.loads(warning[1]).removeprefix('warning: '))}"
+        for log in sorted(logs.glob("worker-*.log"))
+        for warning in filter(None, map(_TASK_WARNING.search, _lines_with(log, '"warning: ')))
+    )
+    more = [f"  Warning {len(found) - 2 * _FEW} more are in {short(logs)}/"] if len(found) > 2 * _FEW else []
+    return [*found][: 2 * _FEW] + more
 
 
 def _lines_with(log: Path, word: str) -> Iterator[str]:

@@ -48,9 +48,10 @@ def table_one(summary: Summary) -> list[list[str]]:
         rows += [[*first, _UNKNOWN if difference is None else f"{difference:.3f}"], *others]
         withheld = [size - one.count - one.missing + one.categories.get(OTHERS, 0) for one, size in zip(columns, sizes, strict=True)]
         unlisted = "withheld or not listed" if columns[0].kind == "category" else "withheld by sites"
-        for label, counts in ("missing", [one.missing for one in columns]), (unlisted, withheld):
-            if any(counts):
-                rows.append([f"{name}: {label}, n (%)", *map(_share, counts, sizes)])
+        if any(one.missing for one in columns):
+            rows.append([f"{name}: missing, n (%)", *(_count(one.missing, one, size) for one, size in zip(columns, sizes, strict=True))])
+        if any(withheld):
+            rows.append([f"{name}: {unlisted}, n (%)", *map(_share, withheld, sizes)])
     return [row + [""] * (len(rows[0]) - len(row)) for row in rows]
 
 
@@ -102,16 +103,20 @@ def _number_rows(name: str, columns: Sequence[Column], _sizes: Sequence[int]) ->
 
 
 def _category_rows(name: str, columns: Sequence[Column], sizes: Sequence[int]) -> Iterator[list[str]]:
-    def cell(category: str, column: Column, size: int) -> str:
-        if column.bounds is None:
-            return _share(column.categories.get(category, 0), size)
-        known = column.categories.get(category, 0)
-        bounds = known, known + column.bounds.missing[1] - column.missing
-        return f"{span(bounds)} ({span(percentages(bounds, size))})"
-
     yield [f"{name}, n (%)", *[""] * len(columns)]
     for category in sort_categories(columns[0].categories.keys() - {OTHERS}):
-        yield [f"{name}: {category}", *(cell(category, column, size) for column, size in zip(columns, sizes, strict=True))]
+        yield [
+            f"{name}: {category}",
+            *(_count(one.categories.get(category, 0), one, size) for one, size in zip(columns, sizes, strict=True)),
+        ]
+
+
+def _count(known: int, column: Column, size: int) -> str:
+    """Return a count with its percentage, or their ranges if records were withheld, since any of those may count too."""
+    if column.bounds is None:
+        return _share(known, size)
+    bounds = known, known + column.bounds.missing[1] - column.missing
+    return f"{span(bounds)} ({span(percentages(bounds, size))})"
 
 
 def _share(number: int, total: int) -> str:

@@ -89,6 +89,17 @@ def test_a_metric_that_a_worker_left_out_is_named(tmp_path, monkeypatch, capsys,
     )
 
 
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_the_warnings_of_a_task_are_shown_once(tmp_path, monkeypatch, capsys, log_format):
+    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
+    for line in ('warning: "age" is empty', "loaded 9 rows", 'warning: "age" is empty'):
+        log_event("task", message=line)
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
+    lines = closing({**SUMMARY, "run_dir": str(tmp_path)}, [])
+    assert [line for line in lines if "Warning" in line] == ['  Warning worker-1: "age" is empty']
+
+
 @pytest.mark.parametrize(("best_round", "warns"), [(7, True), (10, False)])
 def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
     (tmp_path / "state/worker-0").mkdir(parents=True)
