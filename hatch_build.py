@@ -18,7 +18,7 @@ LIBRARY = "fedcore/aggregation/tensors/_kernels.so"
 FLAGS = ["-O3", "-std=gnu11", "-ffp-contract=off", "-shared", "-fPIC"]
 PLAIN = ["-DWIDEST="]
 """Fallback for compilers that fail to build a version for each kind of processor."""
-FALLBACK = "float32 sums will use numpy, which takes five times as long"
+FALLBACK = "float32 sums and boosting will use numpy, which takes several times as long"
 
 
 class KernelsHook(BuildHookInterface):

@@ -150,6 +150,12 @@ def parser() -> argparse.ArgumentParser:
     boosting.add_argument("--rows", type=int, default=20_000, help="number of training rows of all sites (20000)")
     boosting.add_argument("--trees", type=int, default=50, help="number of boosting iterations (50)")
 
+    tables = benches.add_parser("tables", help="boosting or a logistic regression at three sites, relative to the pooled rows")
+    tables.add_argument("kind", choices=["boosting", "logistic"])
+    tables.add_argument("--rows", type=int, default=1_000_000, help="number of rows of all sites (1000000)")
+    tables.add_argument("--pairs", type=int, default=3, help="number of pairs of job and control (3)")
+    tables.add_argument("--plain", action="store_true", help="without secure aggregation")
+
     transports = benches.add_parser("bytes", help="bytes and accuracy with each way to send updates, relative to complete weights")
     transports.add_argument("--transports", nargs="+", default=["bfloat16", "int8"], help="values of spec.transport.upload (bfloat16 int8)")
     transports.add_argument("--rounds", type=int, default=50, help="number of rounds of each run (50)")
@@ -262,6 +268,10 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.boosting import measure_boosting  # needs XGBoost
 
             return measure_boosting(given.objective, given.rows, given.trees)
+        case "tables":
+            from bench.tables import measure_tables  # needs polars
+
+            return measure_tables(given.kind, given.rows, given.pairs, secure=not given.plain)
         case "bytes":
             return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds, downloads=given.downloads)
         case "simulate":

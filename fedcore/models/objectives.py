@@ -22,7 +22,9 @@ def log_probabilities(margins: NDArray[np.float64]) -> NDArray[np.float64]:
 
 def to_predictions(objective: str, margins: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return values or probabilities. They and the margins are float64 of shape (rows, outputs)."""
-    return margins if objective == "regression" else np.exp(log_probabilities(margins))[:, -margins.shape[1] :]
+    if objective == "regression":
+        return margins
+    return np.exp(margins - np.logaddexp(0, margins) if margins.shape[1] == 1 else log_probabilities(margins))
 
 
 def score_margins(objective: str, target: NDArray[Any], margins: NDArray[np.float64]) -> dict[str, metrics.Statistic]:

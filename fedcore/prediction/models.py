@@ -14,7 +14,7 @@ from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.models.boosting.export import to_xgboost
 from fedcore.models.boosting.options import MAX_DEPTH
-from fedcore.models.boosting.trees import find_leaves, is_valid, iterations
+from fedcore.models.boosting.trees import at_roots, descend, is_valid, iterations
 from fedcore.models.network.export import to_onnx
 from fedcore.models.network.layers import list_layers, network_margins
 from fedcore.models.objectives import to_predictions
@@ -221,10 +221,10 @@ class _BoostingModel(_EncodedModel):
         return {"model.json": to_xgboost(self._weights).encode()} | super().files()
 
     def _margins(self, table: pl.DataFrame, unknown_categories: Treatment) -> NDArray[np.float64]:
-        features = self._description.ordinal(table, unknown_categories)
-        margins = np.tile(self._weights["base"].astype(np.float64), (len(features), 1))
+        columns = np.ascontiguousarray(self._description.ordinal(table, unknown_categories).T)
+        margins = np.tile(self._weights["base"].astype(np.float64), (table.height, 1))
         for nodes in iterations(self._weights):
-            margins += nodes["value"][find_leaves(nodes, features, margins.shape[1])]
+            margins += nodes["value"][descend(nodes, columns, at_roots(margins.shape[1], table.height))].T
         return margins
 
 

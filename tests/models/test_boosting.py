@@ -1,6 +1,7 @@
 """Boosted trees equal XGBoost's on the pooled rows, however the job runs."""
 
 import json
+from copy import deepcopy
 from dataclasses import replace
 from functools import cache
 
@@ -11,7 +12,8 @@ import pytest
 import xgboost
 
 from bench import boosting as bench
-from fedcore.models.boosting import Boosting, BoostingTask, bins, task, to_xgboost
+from fedcore.models.boosting import Boosting, BoostingTask, bins, to_xgboost, trees
+from fedcore.models.boosting import rows as boosted_rows
 from fedcore.models.categories import decode_categories, encode_categories, table_shape
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec.loading import load_job
@@ -94,12 +96,58 @@ def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(
 
     table, given = bench.generate(600, "multiclass"), bench.task_parameters("multiclass", 2)
     sites, calls = sites_of(table, tmp_path, given), []
-    monkeypatch.setattr(task, "find_leaves", lambda *args, find=task.find_leaves: calls.append(1) or find(*args))
+    monkeypatch.setattr(boosted_rows, "descend", lambda *args: calls.append(1) or trees.descend(*args))
     model = grow(sites, given, 5).files
     assert len(calls) == 3 * (5 * 2 + 4)
     assert grow([Restarting(Context(0, 3, 0, given, tmp_path)), *sites[1:]], given, 5).files == model
     grow(sites, given, 2, learningRate="0.1")  # another model, which does not continue the first
     assert grow(sites, given, 5).files == model
+
+
+def random_job(seed):
+    """Return tables with ties, missing values and categories, and the parameters of a job."""
+    random, objective = np.random.default_rng(seed), OBJECTIVES[seed % 3]
+    tables = []
+    for size in random.integers(20, 300, random.integers(1, 4)):
+        x = {"a": random.normal(size=size), "b": random.integers(0, 5, size), "c": random.integers(0, 12, size), "d": np.arange(size) % 3}
+        y = x["a"] + x["b"] * (x["c"] % 3) + x["d"] + random.normal(size=size)
+        y = {"regression": y, "binary": y > 2, "multiclass": np.digitize(y, [1, 3])}[objective]
+        tables.append(pl.DataFrame({name: np.where(random.random(size) < 0.1, np.nan, values) for name, values in (x | {"y": y}).items()}))
+    given = {"target": "y", "objective": objective, "features": "c, a, d, b", "categorical": random.choice(["", "c, d", "b, c, d"]).item()}
+    return tables, given | {"maxDepth": str(random.integers(1, 6)), "maxBins": random.choice(["12", "300"]).item()}
+
+
+@pytest.mark.parametrize("seed", range(9))
+def test_neither_the_compiled_loops_nor_what_a_site_remembers_change_the_model(seed, monkeypatch):
+    class Forgetful(BoostingTask):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.arguments = arguments
+
+        def histograms(self, weights, work):
+            return BoostingTask(*self.arguments).histograms(weights, work)
+
+    tables, given = random_job(seed)
+    model = grow([BoostingTask(Context(0, 1, 0, given), table) for table in tables], given).files
+    for module in boosted_rows, trees:
+        monkeypatch.setattr(module, "kernels", None)
+    assert grow([Forgetful(Context(0, 1, 0, given), table) for table in tables], given).files == model
+
+
+def test_a_request_gets_the_same_answer_after_any_other():
+    class Recording(BoostingTask):
+        def histograms(self, weights, work):
+            answer = super().histograms(weights, work)
+            exchanges.append((deepcopy(weights), replace(work, extra=deepcopy(work.extra)), answer["histograms"]))
+            return answer
+
+    exchanges, (tables, given) = [], random_job(2)
+    site = Recording(Context(0, 1, 0, given | {"maxDepth": "3"}), tables[0])
+    for penalty in "1", "50":
+        grow([site], given | {"maxDepth": "3"}, 2, **{"lambda": penalty})
+    for position in np.random.default_rng(0).integers(len(exchanges), size=60):
+        weights, work, answer = exchanges[position]
+        np.testing.assert_array_equal(BoostingTask.histograms(site, weights, work)["histograms"], answer)
 
 
 def test_xgboost_refuses_raw_categories_which_it_could_confuse_and_names_the_classes():

@@ -1,4 +1,4 @@
-/* Inner loops of the exact mean for float32, each in one pass. exact_sum.py and dtypes.py do the same in numpy, in several passes.
+/* Inner loops of the exact mean for float32, of masks and of boosted trees, each in one pass. Their callers can do the same in numpy.
  *
  * Build without contraction (-ffp-contract=off): a fused multiply-add rounds once where numpy rounds twice.
  */
@@ -220,4 +220,44 @@ WIDEST int64_t fedcore_terms_f32(uint64_t *restrict words, const char *before, c
         words[i] = integer_of(change * factor);
     }
     return fitting == count;
+}
+
+/* Boosted trees (models/boosting). The callers have validated the nodes, so that every index is in range and every path ends.
+ *
+ * Move each row from the node in `at` to its leaf. `features` has one column after the other. */
+void fedcore_descend(int32_t *restrict at, const float *restrict features, int64_t rows, const int32_t *left, const int32_t *feature,
+                     const float *threshold, const uint8_t *default_left, const uint8_t *by_category, const uint8_t *subset,
+                     int64_t subset_bytes)
+{
+    for (int64_t row = 0; row < rows; row++) {
+        int32_t node = at[row];
+        while (left[node]) {
+            float value = features[feature[node] * rows + row];
+            int right = value >= threshold[node];
+            if (value != value)
+                right = !default_left[node];
+            else if (by_category[node])
+                right = value >= 0 && value < 8 * subset_bytes && subset[node * subset_bytes + ((int)value >> 3)] >> ((int)value & 7) & 1;
+            node = left[node] + right;
+        }
+        at[row] = node;
+    }
+}
+
+typedef uint64_t Pair __attribute__((vector_size(16), aligned(8), may_alias));
+
+/* Add the gradient and Hessian of the given rows to their bins. `bins` has one row after the other; `firsts` is where each feature begins. */
+void fedcore_add_histogram(Pair *restrict sums, const int64_t *restrict members, int64_t count, const Pair *restrict derivatives,
+                           const uint16_t *restrict bins, const int64_t *restrict firsts, int64_t features)
+{
+    for (int64_t i = 0; i < count; i++) {
+        int64_t ahead = members[smaller(i + 12, count - 1)];
+        __builtin_prefetch(bins + ahead * features);
+        __builtin_prefetch(bins + ahead * features + features - 1);
+        __builtin_prefetch(derivatives + ahead);
+        const uint16_t *own = bins + members[i] * features;
+        Pair pair = derivatives[members[i]];
+        for (int64_t column = 0; column < features; column++)
+            sums[firsts[column] + own[column]] += pair;
+    }
 }

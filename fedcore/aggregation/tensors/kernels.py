@@ -1,4 +1,4 @@
-"""The inner loops for float32 in C (``kernels.c``), if the package was installed with a C compiler.
+"""The inner loops of float32 means, masks and boosted trees in C (``kernels.c``), if the package was installed with a C compiler.
 
 Each function makes one pass over the values and releases the GIL. Without the library, numpy computes the same bits in
 several passes.
@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from numpy.typing import NDArray
 
 
@@ -46,7 +48,10 @@ class Kernels:
         self._pack.argtypes = [_ADDRESS, _ADDRESS, _COUNT]
         self._terms.argtypes = [*[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE]
         self._terms.restype = _COUNT
-        self._add_elements.restype = self._pack.restype = None
+        self._descend, self._add_histogram = library.fedcore_descend, library.fedcore_add_histogram
+        self._descend.argtypes = [_ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 6, _COUNT]
+        self._add_histogram.argtypes = [_ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 3, _COUNT]
+        self._add_elements.restype = self._pack.restype = self._descend.restype = self._add_histogram.restype = None
 
     def add(self, sums: Array, units: Array, loads: Array, values: Array, exponents: Array, samples: int) -> Array:
         """Add ``samples * values`` to the sums of an `ExactSum`, and return the indices of the blocks that do not fit in 64 bits.
@@ -90,6 +95,22 @@ class Kernels:
             if maximum * factor < 2**51 and self._terms(*map(_address, (elements, old, new)), elements.size, factor, maximum)
             else None
         )
+
+    def descend(self, at: Array, columns: Array, nodes: Mapping[str, Array]) -> None:
+        """Move rows from the nodes ``at``, int32 of shape (n,), to their leaves. ``columns`` is float32 of shape (features, n).
+
+        ``nodes`` must be valid for these features, as `fedcore.models.boosting.trees.is_valid` checks.
+        """
+        fields = nodes["left"], nodes["feature"], nodes["threshold"], nodes["default_left"], nodes["subset"].any(axis=1), nodes["subset"]
+        arrays = [np.require(field, requirements="CA") for field in fields]
+        self._descend(_address(at), _address(columns), at.size, *map(_address, arrays), nodes["subset"].shape[1])
+
+    def add_histogram(self, sums: Array, members: Array, derivatives: Array, bins: Array, firsts: Array) -> None:
+        """Add the ``derivatives`` of the rows ``members`` to ``sums`` at ``firsts + bins``.
+
+        ``bins`` is uint16 of shape (n, features). The others are int64, of shapes (cells, 2), (k,), (n, 2) and (features,).
+        """
+        self._add_histogram(_address(sums), _address(members), members.size, *map(_address, (derivatives, bins, firsts)), firsts.size)
 
 
 def load(folder: Path) -> Kernels | None:

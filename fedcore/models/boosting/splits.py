@@ -11,7 +11,6 @@ Fisher, On Grouping for Maximum Homogeneity, JASA 53(284), 1958, for the order o
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -39,59 +38,76 @@ class BestSplit(NamedTuple):
     """The sums of the right child."""
 
 
-@dataclass(frozen=True, slots=True)
 class SplitFinder:
-    """Scores nodes. *Sums* are int64 of shape (..., 2): gradient and Hessian, in multiples of ``units``."""
+    """Scores nodes. *Sums* are int64 of shape (..., 2): gradient and Hessian, in multiples of ``units``.
 
-    units: NDArray[np.float64]
-    l2: float
-    min_child_weight: float
+    A node's histogram has the ``widths`` bins of each feature in turn. The last bin of a feature has its missing values.
+    """
+
+    def __init__(
+        self, units: NDArray[np.float64], l2: float, min_child_weight: float, widths: Sequence[int], categorical: Sequence[bool]
+    ) -> None:
+        self._units, self._l2, self._min_child_weight = units, l2, min_child_weight
+        self._bounds = np.cumsum([0, *widths])
+        ranges = [
+            (_category_ranges if is_named else _number_ranges)(width - 1) for width, is_named in zip(widths, categorical, strict=True)
+        ]
+        self._features = np.repeat(np.arange(len(widths)), [len(starts) for starts, _, _ in ranges])
+        starts, stops, self._default_left = map(np.concatenate, zip(*ranges, strict=True))
+        self._starts, self._stops = self._bounds[self._features] + (starts, stops)
+        self._missing = np.where(self._default_left, self._bounds[-1], self._bounds[self._features + 1] - 1)
+        """The bin that goes right besides the range. The one after the histogram is empty."""
+        self._sorted = [self._bins(feature) for feature, width in enumerate(widths) if categorical[feature] and width - 1 > _MAX_ONE_HOT]
+
+    def total(self, histogram: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the sums of a node, given int64 of shape (bins, 2)."""
+        return np.asarray(histogram[: self._bounds[1]].sum(axis=0))
 
     def weight(self, sums: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return the Newton step for sums of shape (..., 2), as float64 of shape (...); 0 where the Hessian is too small."""
-        gradient, hessian = sums[..., 0] * self.units[0], sums[..., 1] * self.units[1]
-        return np.asarray(np.divide(-gradient, hessian + self.l2, out=np.zeros(np.shape(hessian)), where=self._is_enough(sums)))
+        gradient, hessian = sums[..., 0] * self._units[0], sums[..., 1] * self._units[1]
+        return np.asarray(np.divide(-gradient, hessian + self._l2, out=np.zeros(np.shape(hessian)), where=self._is_enough(sums)))
 
-    def best_split(self, histograms: Sequence[NDArray[np.int64]], categorical: Sequence[bool], min_gain: float) -> BestSplit | None:
-        """Return the best split that gains more than ``min_gain``, if any.
+    def best_split(self, histogram: NDArray[np.int64], min_gain: float) -> BestSplit | None:
+        """Return the best split that gains more than ``min_gain``, if any. ``histogram`` is int64 of shape (bins, 2)."""
+        order, total = np.arange(len(histogram)), self.total(histogram)
+        for bins in self._sorted:
+            order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
+        # The running sums wrap around, but their differences within a feature are exact.
+        ordered, below = np.pad(histogram.T.take(order, 1), [(0, 0), (0, 1)]), np.zeros((2, len(order) + 1), np.int64)
+        np.cumsum(ordered[:, :-1], axis=1, out=below[:, 1:])
+        right = below.take(self._stops, 1) - below.take(self._starts, 1) + ordered.take(self._missing, 1)
+        left, right = (total[:, None] - right).T, right.T
+        gains = np.where(
+            self._is_enough(left) & self._is_enough(right), self._score(left) + self._score(right) - self._score(total), -np.inf
+        )
+        if not gains[chosen := gains.argmax()] > min_gain:
+            return None
+        feature = int(self._features[chosen])
+        goes_right = np.isin(self._bins(feature), order[self._starts[chosen] : self._stops[chosen]])
+        return BestSplit(float(gains[chosen]), feature, goes_right, bool(self._default_left[chosen]), right[chosen])
 
-        Each feature's histogram is int64 of shape (bins + 1, 2), and ends with the sums of its missing values.
-        """
-        best, total = None, histograms[0].sum(axis=0)
-        own = self._score(total)
-        for feature, (histogram, is_categorical) in enumerate(zip(histograms, categorical, strict=True)):
-            bins, missing = histogram[:-1], histogram[-1]
-            order, starts, stops, default_left = self._category_ranges(bins) if is_categorical else _number_ranges(len(bins))
-            if not len(starts):
-                continue
-            below = np.concatenate([np.zeros((1, 2), np.int64), np.cumsum(bins[order], axis=0)])
-            right = below[stops] - below[starts] + np.outer(~default_left, missing)
-            left = total - right
-            gains = np.where(self._is_enough(left) & self._is_enough(right), self._score(left) + self._score(right) - own, -np.inf)
-            chosen = gains.argmax()
-            if gains[chosen] > (min_gain if best is None else best.gain):
-                goes_right = np.isin(np.arange(len(bins)), order[starts[chosen] : stops[chosen]])
-                best = BestSplit(float(gains[chosen]), feature, goes_right, bool(default_left[chosen]), right[chosen])
-        return best
+    def _bins(self, feature: int) -> NDArray[np.int64]:
+        return np.arange(self._bounds[feature], self._bounds[feature + 1] - 1)
 
     def _is_enough(self, sums: NDArray[np.int64]) -> Any:
-        return (sums[..., 1] > 0) & (sums[..., 1] * self.units[1] >= self.min_child_weight)
+        return (sums[..., 1] > 0) & (sums[..., 1] * self._units[1] >= self._min_child_weight)
 
     def _score(self, sums: NDArray[np.int64]) -> Any:
-        return -self.weight(sums) * (sums[..., 0] * self.units[0])
-
-    def _category_ranges(self, bins: NDArray[np.int64]) -> tuple[NDArray[Any], ...]:
-        """Return the candidates of a categorical feature, like `_number_ranges`."""
-        count = len(bins)
-        if count <= _MAX_ONE_HOT:
-            each = np.repeat(np.arange(count), 2)
-            return np.arange(count), each, each + 1, np.tile([True, False], count)
-        sizes = np.arange(1, min(count - 1, _MAX_SUBSET) + 1)
-        stops = np.concatenate([sizes, count - sizes])
-        return np.argsort(self.weight(bins), kind="stable"), np.zeros_like(stops), stops, np.repeat([True, False], len(sizes))
+        return -self.weight(sums) * (sums[..., 0] * self._units[0])
 
 
 def _number_ranges(count: int) -> tuple[NDArray[Any], ...]:
-    """Return an order of the bins, and for each candidate the range in it that goes right, and whether missing values go left."""
+    """Return for each candidate the first bin that goes right, the end of those bins, and whether missing values go left."""
     starts = np.concatenate([np.arange(1, count + 1), np.arange(count - 1, 0, -1)])
-    return np.arange(count), starts, np.full_like(starts, count), np.arange(len(starts)) >= count
+    return starts, np.full_like(starts, count), np.arange(len(starts)) >= count
+
+
+def _category_ranges(count: int) -> tuple[NDArray[Any], ...]:
+    """Return the candidates of a categorical feature, like `_number_ranges`. More than `_MAX_ONE_HOT` bins are sorted by weight."""
+    if count <= _MAX_ONE_HOT:
+        each = np.repeat(np.arange(count), 2)
+        return each, each + 1, np.tile([True, False], count)
+    sizes = np.arange(1, min(count - 1, _MAX_SUBSET) + 1)
+    stops = np.concatenate([sizes, count - sizes])
+    return np.zeros_like(stops), stops, np.repeat([True, False], len(sizes))

@@ -194,18 +194,17 @@ class Boosting(Strategy):
 
     def _grow(self, state: _State, histograms: NDArray[np.int64]) -> _State | Done:
         """Split the nodes of one level. The sites describe one child of each parent; the other's histogram is the difference."""
-        finder, nodes = SplitFinder(state["units"], self._l2, self._min_child_weight), state["growing"]
+        categorical, nodes = [name in self._options.categorical for name in self._options.features], state["growing"]
+        finder = SplitFinder(state["units"], self._l2, self._min_child_weight, _widths(state["edges"]).tolist(), categorical)
         level = dict(zip(state["asked"].tolist(), histograms, strict=True))
         if state["depth"]:
             level |= dict(zip(state["others"], state["parents"] - histograms, strict=True))
-        categorical = [name in self._options.categorical for name in self._options.features]
-        ends, count = np.cumsum(_widths(state["edges"]))[:-1], len(nodes["left"])
+        count = len(nodes["left"])
         nodes = join_nodes(nodes, new_nodes(2 * len(level), nodes["subset"].shape[1]))
         asked, others, parents = [], [], []
         for node, histogram in sorted(level.items()):
-            by_feature = np.split(histogram, ends)
-            total = by_feature[0].sum(axis=0)
-            sums, split = {node: total}, finder.best_split(by_feature, categorical, state["min_gain"])
+            total = finder.total(histogram)
+            sums, split = {node: total}, finder.best_split(histogram, state["min_gain"])
             if split is not None and split.gain >= self._gamma:
                 nodes["left"][node], nodes["feature"][node], nodes["default_left"][node] = count, split.feature, split.default_left
                 nodes["gain"][node] = min(split.gain, float(np.finfo(np.float32).max))

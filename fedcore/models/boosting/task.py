@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from fedcore.models.boosting import bins
 from fedcore.models.boosting.options import BoostingOptions
-from fedcore.models.boosting.trees import NODE_FIELDS, find_leaves, is_valid, iterations
+from fedcore.models.boosting.rows import BoostedRows, require
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
-from fedcore.models.objectives import log_probabilities, score_margins
+from fedcore.models.objectives import score_margins
 from fedcore.tables import as_categories, read_table, site_table
-from fedcore.tables.encoding import DESCRIPTION, ModelDescription, TableEncoding
+from fedcore.tables.encoding import TableEncoding
 from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TableError, TaskRefusedError, TaskSetupError
@@ -56,21 +55,20 @@ class BoostingTask:
         options = self._options = BoostingOptions.parse(context.parameters)
         options.disclosure.enforce(context.dataset)
         table = read_table(site_table(context)) if table is None else table
-        columns = {name: _read_column(table, name, options) for name in (*options.features, options.target)}
-        target = columns[options.target]
-        content = (repr(column.tolist()).encode() if column.dtype == object else column.tobytes() for column in columns.values())
-        self._checksum = xxh3_64_intdigest(b"".join(content)) % 2**22
+        checksum = xxh3_64()
+        for name in (*options.features, options.target):  # one at a time, so that only the rows keep a copy
+            target = _read_column(table, name, options)
+            checksum.update(repr(target.tolist()).encode() if target.dtype == object else target.tobytes())
+        self._checksum = checksum.intdigest() % 2**22
         known = np.flatnonzero(~np.isnan(target) if options.objective == "regression" else target.astype(bool))
         if len(known) < len(target):
             context.log(f"left out {len(target) - len(known)} rows without a value of {options.target}")
         held_out = len(known) if context.evaluate_only else int(options.validation_fraction * len(known))
         order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known)
-        self._validation, self._training = (
-            _Rows(table[part, list(columns)], {name: column[part] for name, column in columns.items()}, options)
-            for part in map(np.sort, np.split(order, [held_out]))
-        )
+        self._validation, self._training = (BoostedRows(table, np.sort(part), options) for part in np.split(order, [held_out]))
         # At a site that trains, a rare category may be among the held-out rows only, which is no mistake.
-        self._only_evaluates, self._log = context.evaluate_only, context.log
+        self._test_table = table[known, [*options.features, options.target]] if context.evaluate_only else None
+        self._log = context.log
 
     def samples(self) -> int:
         """Return the number of training rows."""
@@ -93,7 +91,7 @@ class BoostingTask:
         reply["rows"] += self.samples()
         reply["checksum"] += self._checksum, self._checksum**2
         if options.objective == "regression":
-            target = self._training.columns[options.target].astype(np.float64)
+            target = self._training.target.astype(np.float64)
             reply["target"] += math.fsum(target), math.fsum(target**2)
         for column, name in self._count_names():
             reply["categories"][column] += 1
@@ -116,7 +114,7 @@ class BoostingTask:
         """
         with _checking():
             size, words, salt = (int(work.config[name]) for name in ("categories", "words", "salt"))
-            _require(0 <= size <= self._options.max_bins * len(self._options.named) and 0 <= words <= MAX_WORDS)
+            require(0 <= size <= self._options.max_bins * len(self._options.named) and 0 <= words <= MAX_WORDS)
             counts = {key: count for key, count in self._count_names().items() if count_words(key[1]) <= words}
             return {"table": encode_categories(counts, table_shape(size, words), salt)}
 
@@ -137,8 +135,8 @@ class BoostingTask:
         with _checking():
             step, sizes, counts = int(work.config["step"]), work.extra["sizes"], []
             for name, cells in zip(self._options.numeric, np.split(work.extra["cells"], np.cumsum(sizes)[:-1]), strict=True):
-                _require(cells.ndim == 1 and len(cells) <= (2 * self._options.max_bins if step % len(bins.STEPS) else 1))
-                counts.append(bins.count_parts(bins.to_keys(self._training.columns[name]), cells, step))
+                require(cells.ndim == 1 and len(cells) <= (2 * self._options.max_bins if step % len(bins.STEPS) else 1))
+                counts.append(bins.count_parts(bins.to_keys(self._training.columns[self._options.features.index(name)]), cells, step))
             return {"counts": np.concatenate(counts)}
 
     @client_method
@@ -157,26 +155,9 @@ class BoostingTask:
         dict of str to ndarray
             ``histograms``: int64 of shape (nodes, bins of all features, 2).
         """
-        rows, extra = self._training, work.extra
         with _checking():
-            rows.follow(weights)
-            binned, width = rows.binned(extra["edges"])
-            _require(extra["units"].shape == (2,))
-            with np.errstate(all="ignore"):  # the strategy's units leave room for all sums
-                derivatives = np.rint(rows.derivatives() / extra["units"])
-                derivatives = np.clip(np.nan_to_num(derivatives.astype(np.float64)), -(2.0**62), 2.0**62)
-            leaves = rows.find_leaves(extra, self._options.max_depth - 1)
-            _require(len(extra["nodes"]) <= rows.margins.shape[1] << (self._options.max_depth - 1))
-            slots = np.full(len(extra["left"]), -1)
-            slots[extra["nodes"]] = np.arange(len(extra["nodes"]))
-        row, output = np.nonzero(slots[leaves] >= 0)
-        starts, sums = slots[leaves[row, output]] * width, np.zeros((2, len(extra["nodes"]) * width), np.int64)
-        gradients, hessians = np.ascontiguousarray(derivatives[row, output].T, np.int64)
-        for column in binned:
-            cells = starts + column[row]
-            np.add.at(sums[0], cells, gradients)
-            np.add.at(sums[1], cells, hessians)
-        return {"histograms": np.ascontiguousarray(sums.T).reshape(-1, width, 2)}
+            self._training.follow(weights)
+            return {"histograms": self._training.histograms(work.extra)}
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Evaluate a model on the validation rows.
@@ -200,17 +181,26 @@ class BoostingTask:
         rows = self._validation
         with _checking():
             rows.follow(weights)
-        if self._only_evaluates:
-            for warning in rows.check_categories():
-                self._log(warning)
+        if self._test_table is not None:
+            self._check_categories(self._test_table, rows.encoding)
         if not len(rows):
             return Evaluated(0)
         known = ~np.isnan(rows.target)
         return Evaluated(len(rows), score_margins(self._options.objective, rows.target[known], rows.margins[known]))
 
-    def _count_names(self) -> Counter[tuple[int, str]]:
-        columns = [self._training.columns[name] for name in self._options.named]
-        return Counter((position, name) for position, column in enumerate(columns) for name in column if name)
+    def _check_categories(self, table: pl.DataFrame, encoding: TableEncoding) -> None:
+        try:
+            encoding.encode_target(table[self._options.target])
+            for name in self._options.categorical:
+                encoding.encode_column(table[name], self._options.unknown_categories)
+        except TableError as error:
+            raise TaskRefusedError(error.message, error.detail) from None
+        for warning in encoding.describe_gaps(table):
+            self._log(warning)
+
+    def _count_names(self) -> dict[tuple[int, str], int]:
+        counts = (as_categories(column).drop_nulls().alias("name").value_counts() for column in self._training.named)
+        return {(position, name): count for position, own in enumerate(counts) for name, count in own.iter_rows()}
 
 
 def summary_reply(options: BoostingOptions) -> Weights:
@@ -222,85 +212,6 @@ def summary_reply(options: BoostingOptions) -> Weights:
         "categories": np.zeros(len(options.named) + 1, np.int64),  # by column; one more, so that it is never empty
         "words": np.zeros(MAX_WORDS + 1, np.int64),  # number of categories of each length
     }
-
-
-class _Rows:
-    """Training or validation rows, and their margins under the model that they last followed."""
-
-    def __init__(self, table: pl.DataFrame, columns: dict[str, NDArray[Any]], options: BoostingOptions) -> None:
-        self._table, self.columns, self._options = table, columns, options
-        self.features, self.target, self.margins = np.zeros((0, 0), np.float32), np.zeros(0, np.float32), np.zeros((0, 0))
-        self._model: Weights = {}
-        self._encoding = TableEncoding(features=options.features)
-        self._bins: tuple[bytes, list[NDArray[np.int32]], int] | None = None
-
-    def __len__(self) -> int:
-        return len(self.columns[self._options.target])
-
-    def follow(self, model: Weights) -> None:
-        """Bring the margins up to date. Only new trees are applied, unless the model does not continue the previous one."""
-        before, self._model = self._model, {}
-        continues = bool(before) and all(
-            np.array_equal(array, model[name] if name in {DESCRIPTION, "base"} else model[name][: len(array)])
-            for name, array in before.items()
-        )
-        if not continues:
-            self._start(model)
-        for nodes in iterations(model, len(before["ends"]) if continues else 0):
-            self.margins += nodes["value"][self.find_leaves(nodes, self._options.max_depth)]
-        self._model = {name: model[name].copy() for name in (DESCRIPTION, "base", "ends", *NODE_FIELDS)}
-
-    def _start(self, model: Weights) -> None:
-        options, self._bins = self._options, None
-        description = ModelDescription.from_tensor(model[DESCRIPTION])
-        _require((description.objective, description.target, description.features) == (options.objective, options.target, options.features))
-        categories = description.categories
-        _require(set(categories) == set(options.named) and all(len(names) <= options.max_bins for names in categories.values()))
-        _require(options.objective != "binary" or len(categories[options.target]) == 2)
-        _require(model["base"].shape == (len(categories[options.target]) if options.objective == "multiclass" else 1,))
-        self._encoding = TableEncoding(features=options.features, categories=categories)
-        self.features = self._encoding.ordinal(self._table, "missing")
-        self.target = self._encoding.encode_column(self._table[options.target], "missing")
-        self.margins = np.tile(model["base"].astype(np.float64), (len(self), 1))
-
-    def check_categories(self) -> list[str]:
-        """Return warnings about gaps. Raise `TaskRefusedError` for an unknown class, or for an unknown category that is not allowed."""
-        try:
-            self._encoding.encode_target(self._table[self._options.target])
-            for name in self._options.categorical:
-                self._encoding.encode_column(self._table[name], self._options.unknown_categories)
-        except TableError as error:
-            raise TaskRefusedError(error.message, error.detail) from None
-        return self._encoding.describe_gaps(self._table)
-
-    def find_leaves(self, nodes: Weights, max_depth: int) -> NDArray[np.intp]:
-        """Check a table of nodes, and return each row's leaves."""
-        categories = np.array([len(self._encoding.categories.get(name, ())) for name in self._options.features])
-        _require(is_valid(nodes, categories, self.margins.shape[1], max_depth))
-        return find_leaves(nodes, self.features, self.margins.shape[1])
-
-    def binned(self, edges: NDArray[np.float32]) -> tuple[list[NDArray[np.int32]], int]:
-        """Return each feature's bins, numbered through all features, and their number. ``edges`` has a row for each, padded with NaN."""
-        if self._bins is None or self._bins[0] != edges.tobytes():
-            _require(edges.shape == (len(self._options.features), self._options.max_bins - 1))
-            columns, width = [], 0
-            for values, padded in zip(self.features.T, edges, strict=True):
-                own = padded[~np.isnan(padded)]
-                columns.append((width + np.where(np.isnan(values), len(own) + 1, np.searchsorted(own, values, "right"))).astype(np.int32))
-                width += len(own) + 2
-            self._bins = edges.tobytes(), columns, width
-        return self._bins[1:]
-
-    def derivatives(self) -> NDArray[np.float64]:
-        """Return gradient and Hessian of the loss, of shape (n, outputs, 2)."""
-        target = self.target[:, None]
-        if self._options.objective == "regression":
-            return np.stack([self.margins - target, np.ones_like(self.margins)], axis=-1)
-        probabilities = np.exp(log_probabilities(self.margins))
-        gradients, hessians = probabilities - (target == np.arange(probabilities.shape[1])), probabilities * (1 - probabilities)
-        if self._options.objective == "binary":
-            return np.stack([gradients, hessians], axis=-1)[:, 1:]
-        return np.stack([gradients, 2 * hessians], axis=-1)  # twice the diagonal bounds the full Hessian
 
 
 def _read_column(table: pl.DataFrame, name: str, options: BoostingOptions) -> NDArray[Any]:
@@ -325,11 +236,6 @@ def _read_column(table: pl.DataFrame, name: str, options: BoostingOptions) -> ND
     if (np.abs(values) >= np.finfo(np.float32).max).any():
         raise TaskSetupError(f"column {name!r} has values that are infinite or too large for float32")
     return values
-
-
-def _require(condition: Any) -> None:
-    if not condition:
-        raise ValueError("the request exceeds what the task parameters allow")
 
 
 @contextmanager

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.aggregation.tensors.kernels import kernels
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -74,15 +76,35 @@ def is_valid(nodes: Weights, categories: NDArray[np.int64], outputs: int, max_de
     return not left[level].any()
 
 
-def find_leaves(nodes: Weights, rows: NDArray[np.float32], outputs: int) -> NDArray[np.intp]:
-    """Return the leaf of each row in each valid tree, as integers of shape (n, outputs). ``rows`` is float32 of shape (n, features)."""
-    at, by_category = np.tile(np.arange(outputs), len(rows)), np.asarray(nodes["subset"].any(axis=1))
-    while len(moving := np.flatnonzero(nodes["left"][at])):
-        node = at[moving]
-        values = rows[moving // outputs, nodes["feature"][node]]
-        missing, right = np.isnan(values), values >= nodes["threshold"][node]
-        named = by_category[node] & ~missing
-        codes = values[named].astype(np.intp)
-        right[named] = nodes["subset"][node[named], codes >> 3] >> (codes & 7) & 1
-        at[moving] = nodes["left"][node] + np.where(missing, ~nodes["default_left"][node], right)
-    return at.reshape(-1, outputs)
+def extends(nodes: Weights, earlier: Weights) -> bool:
+    """Return whether a table has all nodes and splits of another. Both have the shapes and dtypes of `new_nodes`."""
+    splits = np.flatnonzero(earlier["left"])
+    return len(nodes["left"]) >= len(earlier["left"]) and all(
+        np.array_equal(nodes[name][splits], earlier[name][splits]) for name in ("left", "feature", "threshold", "subset", "default_left")
+    )
+
+
+def at_roots(outputs: int, rows: int) -> NDArray[np.int32]:
+    """Return the root of each tree for each row, as int32 of shape (outputs, rows)."""
+    return np.repeat(np.arange(outputs, dtype=np.int32)[:, None], rows, axis=1)
+
+
+def descend(nodes: Weights, columns: NDArray[np.float32], at: NDArray[np.int32]) -> NDArray[np.int32]:
+    """Move rows from nodes of valid trees to their leaves, in place, and return ``at``.
+
+    ``columns`` is float32 of shape (features, rows), and ``at`` is contiguous int32 of shape (outputs, rows).
+    """
+    columns, by_category = np.ascontiguousarray(columns), np.asarray(nodes["subset"].any(axis=1))
+    for own in at:
+        if kernels is not None:
+            kernels.descend(own, columns, nodes)
+            continue
+        while len(moving := np.flatnonzero(nodes["left"][own])):
+            node = own[moving]
+            values = columns[nodes["feature"][node], moving]
+            missing, right = np.isnan(values), values >= nodes["threshold"][node]
+            named = by_category[node] & ~missing
+            codes = values[named].astype(np.intp)
+            right[named] = nodes["subset"][node[named], codes >> 3] >> (codes & 7) & 1
+            own[moving] = nodes["left"][node] + np.where(missing, ~nodes["default_left"][node], right)
+    return at
