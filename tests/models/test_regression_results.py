@@ -240,3 +240,12 @@ def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_pa
     ]:
         with pytest.raises(TaskRefusedError, match=message):
             evaluate(model, ROWS, own, **LOGISTIC)
+
+
+@pytest.mark.parametrize("has_policy", [False, True])
+def test_the_size_of_the_blocks_of_rows_changes_only_the_rounding(has_policy, monkeypatch, tmp_path):
+    whole = fit(folder=tmp_path if has_policy else None, **LOGISTIC).weights
+    monkeypatch.setattr("fedcore.models.regression.site_model.BLOCK_ROWS", 7)
+    in_blocks = fit(folder=tmp_path if has_policy else None, **LOGISTIC).weights
+    for name in "coefficients", "covariance":
+        np.testing.assert_allclose(in_blocks[name], whole[name], rtol=0, atol=1e-12)

@@ -38,8 +38,8 @@ class ColumnSpace:
     def __init__(self, columns: Floats, people: NDArray[np.int64]) -> None:
         from scipy.linalg import qr
 
-        self._people, self._means = people, columns.mean(0)
-        centered, scales = columns - self._means, np.abs(columns).max(0)
+        self._people, self.means = people, columns.mean(0)
+        centered, scales = columns - self.means, np.abs(columns).max(0)
         scaled = np.column_stack([np.ones(len(people)), centered / np.where(scales > 0, scales, 1)])
         basis, triangle, _ = qr(scaled, mode="economic", pivoting=True)
         self._basis: Floats = basis[:, np.abs(triangle.diagonal()) > _ROUNDING * abs(triangle[0, 0])]
@@ -50,7 +50,7 @@ class ColumnSpace:
 
         Computed row by row, huge terms that cancel would round a column to a step function, which can single out a person.
         """
-        return np.asarray(self._basis @ (self._coordinates @ coefficients) + (self._means - center) @ coefficients)
+        return np.asarray(self._basis @ (self._coordinates @ coefficients) + (self.means - center) @ coefficients)
 
     def check(self, subject: str, weights: Floats | None = None) -> None:
         """Raise `DeclinedError` if a person's leverage is too high. ``weights`` is float64 of shape (rows,), and not negative."""

@@ -53,6 +53,16 @@ def glm_derivatives(model: str, design: Floats, outcome: Floats, predictor: Floa
     return Derivatives(float(terms.sum()), design.T @ residual, (design.T * weight) @ design, [weight])
 
 
+def add_derivatives(blocks: Iterable[Derivatives]) -> Derivatives:
+    """Return the `glm_derivatives` of all rows, given those of consecutive blocks."""
+    terms, weights, gradient, information = [], [], 0.0, 0.0
+    for block in blocks:
+        terms.append(block.likelihood)
+        weights += block.weights
+        gradient, information = gradient + block.gradient, information + block.information
+    return Derivatives(float(np.sum(terms)), np.asarray(gradient), np.asarray(information), [np.concatenate(weights)])
+
+
 def cox_derivatives(
     design: Floats, time: Floats, event: Floats, predictor: Floats, strata: Iterable[NDArray[np.intp]], time_power: int = 0
 ) -> Derivatives:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 import itertools
+import math
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -43,6 +44,7 @@ MAX_LEVELS = 40
 """Maximum number of categories of a factor, and of strata, at a site with a policy."""
 TIME_TOLERANCE = 2.0**-26
 """Times that differ by less than this share of a typical time are equal, as in R's ``survival::aeqSurv``."""
+_FIRST_ROWS = 4096
 
 
 class CompleteRows:
@@ -117,8 +119,12 @@ class CompleteRows:
 
     def checksum(self, key: bytes) -> int:
         """Return 24 bits that show whether the rows have changed, in any order. Without a secret key, they confirm a guess of the rows."""
-        order = np.lexsort(list(self._columns.values()))
-        return int.from_bytes(hmac.digest(key, b"".join(values[order].tobytes() for values in self._columns.values()), "sha256")[:3])
+        hashes = np.zeros(self.count, np.uint64)  # one for each row, because sorting by all columns takes longer than the fit
+        for values in self._columns.values():
+            for words in np.ascontiguousarray(values).view(f"u{math.gcd(values.itemsize, 8)}").reshape(self.count, -1).T:
+                hashes = (hashes + words + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
+                hashes ^= hashes >> np.uint64(32)
+        return int.from_bytes(hmac.digest(key, np.sort(hashes).tobytes(), "sha256")[:3])
 
     def subgroups(self) -> list[tuple[str, NDArray[np.intp]]]:
         """Return the table's rows on each side of the comparisons and of the subset: a name, and integers of shape (members,)."""
@@ -150,7 +156,7 @@ class CompleteRows:
         with _declining():
             parameters = self._formula.parameters(levels)
         names, design = [one.name for one in parameters], design_matrix([one.factors for one in parameters], codes, self.count)
-        if len(names) > (ratio := self._limits.max_parameter_ratio) * len(np.unique(self.people)):
+        if len(names) > (ratio := self._limits.max_parameter_ratio) * _count_people(self.people):
             raise DeclinedError(f"too few people for {len(names)} parameters (maxParameterRatio is {ratio:g})")
         for name, column in zip(names, design.T, strict=True):
             self._check_spread(name.partition("[")[0], column)
@@ -235,18 +241,20 @@ class CompleteRows:
         formula = self._formula
         least = max(self._limits.min_count, self._limits.min_category_count)
         setting = "minCount" if least == self._limits.min_count else "minCategoryCount"
-        if len(np.unique(self.people)) < least:
+        if _count_people(self.people) < least:
             raise DeclinedError(f"fewer than {least} people have complete rows ({setting})")
         if formula.time is None:
             self._check_spread(formula.outcome.name, self.outcome)
         elif model == "cox" and self.at_risk:
-            self._check_count("there are events of", len(np.unique(self.people[self.outcome == 1])))
-            if len(np.unique(self.people[np.concatenate(self.at_risk)])) < least:
+            self._check_count("there are events of", _count_people(self.people[self.outcome == 1]))
+            if _count_people(self.people[np.concatenate(self.at_risk)]) < least:
                 raise DeclinedError(f"fewer than {least} people are at risk at any event ({setting})")
-        self._check_count("a stratum has", min(len(np.unique(self.people[rows])) for rows in self._strata))
+        self._check_count("a stratum has", min(_count_people(self.people[rows]) for rows in self._strata))
         for offset in (*map(self._numbers, formula.offsets), self.offset):
             self._check_spread("the offset", offset)
-        is_discrete = [values.dtype.kind == "U" or len(np.unique(values)) <= 2 for values in self.predictors]
+        is_discrete = [
+            values.dtype.kind == "U" or ((values == values.min()) | (values == values.max())).all() for values in self.predictors
+        ]
         for term in [[index] for index in range(len(is_discrete))] + formula.terms():
             if factors := [index for index in term if is_discrete[index]]:
                 name = ":".join(formula.predictors[index].name for index in factors)
@@ -254,9 +262,13 @@ class CompleteRows:
                 self._check_count(f"a category of {name} has", smallest)
 
     def _check_spread(self, name: str, values: NDArray[np.float64]) -> None:
+        # Usually, a row of each of the first people shows that enough differ from any one value.
+        first = values[np.unique(self.people[:_FIRST_ROWS], return_index=True)[1]]
+        if len(first) - np.unique(first, return_counts=True)[1].max() >= self._limits.min_category_count or values.min() == values.max():
+            return
         codes = np.unique(values, return_inverse=True)[1]
         others = self.people[codes != count_holders(codes, self.people).argmax()]
-        self._check_count(f"{name} differs from its most common value in", len(np.unique(others)))
+        self._check_count(f"{name} differs from its most common value in", _count_people(others))
 
     def _check_count(self, subject: str, count: int) -> None:
         if 0 < count < self._limits.min_category_count:
@@ -292,6 +304,10 @@ def _declining() -> Iterator[None]:
         raise DeclinedError(error.message) from error  # only its detail has values
     except ValueError as error:
         raise DeclinedError(str(error)) from None
+
+
+def _count_people(people: NDArray[np.int64]) -> int:
+    return int(np.count_nonzero(np.diff(np.sort(people), prepend=-1)))  # np.unique hashes integers, which is much slower
 
 
 def _merge_times(times: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.models.regression.leverage import ColumnSpace
-from fedcore.models.regression.likelihoods import cox_derivatives, cox_scores, glm_derivatives, glm_terms
+from fedcore.models.regression.likelihoods import add_derivatives, cox_derivatives, cox_scores, glm_derivatives, glm_terms
 from fedcore.tasks.errors import DeclinedError
 
 if TYPE_CHECKING:
     from fedcore.models.regression.likelihoods import Derivatives, Floats
     from fedcore.models.regression.rows import CompleteRows
+
+BLOCK_ROWS = 2048
+"""Rows that are summed at once, so that the intermediate arrays stay in the CPU cache."""
 
 
 class SiteModel:
@@ -29,20 +32,23 @@ class SiteModel:
     def __init__(self, model: str, rows: CompleteRows, levels: Any) -> None:
         self.name, self.rows, self.levels, self.design = model, rows, levels, rows.design(levels)
         self._space = ColumnSpace(self.design, rows.people) if rows.is_guarded else None
+        self._blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, rows.count, BLOCK_ROWS)]
 
     def predictor(self, coefficients: Floats, center: Floats) -> Floats:
         """Return the linear predictor with the offset, as float64 of shape (rows,)."""
-        linear = (self.design - center) @ coefficients if self._space is None else self._space.combine(coefficients, center)
-        return np.asarray(self.rows.offset + linear)
+        if self._space is not None:
+            return np.asarray(self.rows.offset + self._space.combine(coefficients, center))
+        return np.asarray(self.rows.offset + np.concatenate([(self.design[block] - center) @ coefficients for block in self._blocks]))
 
     def derivatives(self, coefficients: Floats, center: Floats, time_power: int = 0) -> Derivatives:
         """Return the derivatives at float64 of shape (parameters,). They may overflow, and must pass `check` before they leave."""
         rows = self.rows
         with np.errstate(all="ignore"):
-            predictor, (columns, shift) = self.predictor(coefficients, center), self._centered(center)
+            predictor = self.predictor(coefficients, center)
             if self.name == "cox":
-                return cox_derivatives(columns, rows.time, rows.outcome, predictor, rows.at_risk, time_power)
-            found = glm_derivatives(self.name, columns, rows.outcome, predictor)
+                return cox_derivatives(self._centered(center), rows.time, rows.outcome, predictor, rows.at_risk, time_power)
+            blocks = (glm_derivatives(self.name, self._centered(center, one), rows.outcome[one], predictor[one]) for one in self._blocks)
+            found, shift = add_derivatives(blocks), self._shift(center)
             return replace(found, gradient=found.gradient @ shift, information=shift.T @ found.information @ shift)
 
     def check(self, derivatives: Derivatives) -> None:
@@ -58,7 +64,7 @@ class SiteModel:
         There is a score for each row, or for each person if the errors are ``clustered``. Raise `DeclinedError` if one person dominates.
         """
         rows, people = self.rows, self.rows.people
-        predictor, (columns, shift) = self.predictor(coefficients, center), self._centered(center)
+        predictor, columns, shift = self.predictor(coefficients, center), self._centered(center), self._shift(center)
         if self.name == "cox":
             scores = cox_scores(columns, rows.time, rows.outcome, predictor, rows.at_risk)
         else:
@@ -77,12 +83,16 @@ class SiteModel:
         used = np.concatenate(self.rows.at_risk)
         return ColumnSpace(self.design[used], self.rows.people[used])
 
-    def _centered(self, center: Floats) -> tuple[Floats, Floats]:
-        """Return columns, and the matrix that turns their sums into those of the design minus the center.
+    def _own_center(self, center: Floats) -> Floats:
+        """Return what is subtracted from the rows. A huge center would round a column to a step, so a site shifts the sums instead."""
+        return center if self._space is None else self._space.means
 
-        A huge center would round a column to a step, so a site shifts the sums instead of the rows.
-        """
-        own, identity = center if self._space is None else self.design.mean(0), np.eye(len(center))
-        if self.name == "cox":
-            return self.design - own, identity
-        return np.column_stack([self.design - own, np.ones(self.rows.count)]), np.vstack([identity, own - center])
+    def _centered(self, center: Floats, block: slice = slice(None)) -> Floats:
+        """Return the columns to sum. Except in a Cox model, the last is constant."""
+        columns = self.design[block] - self._own_center(center)
+        return columns if self.name == "cox" else np.column_stack([columns, np.ones(len(columns))])
+
+    def _shift(self, center: Floats) -> Floats:
+        """Return the matrix that turns sums of `_centered` into those of the design minus the center."""
+        identity = np.eye(len(center))
+        return identity if self.name == "cox" else np.vstack([identity, self._own_center(center) - center])
