@@ -174,6 +174,10 @@ class EncodedUpdate(SealedUpdate):
 
 def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     """Return the weighted values in units of the dtype's lowest bit, as signed digits whose carries are not propagated."""
+    if dtype.code == "I64":  # sums and histograms; the high half carries the sign
+        integers, words = raw.view(dtype.native), np.zeros((raw.size, digits), np.int64)
+        words[:, 0], words[:, 1] = (integers & DIGIT_MASK) * weight, (integers >> DIGIT_BITS) * weight
+        return words.ravel().view(np.uint64)
     rows, constant = np.arange(raw.size), np.zeros(raw.size, np.bool_)
     magnitude, shift = dtype.magnitudes(raw).astype(np.uint64), np.zeros(raw.size, np.uint64)
     if dtype.kind is DtypeKind.FLOAT:
