@@ -51,6 +51,8 @@ REHEARSED = {
     "pip": "changes the environment",
     "ssh": "needs another machine; tests/console/test_access.py sends what a port forward would",
     "fedcore hub serve": "needs the replies of all sites; tests/docs/test_study.py runs it",
+    "fedcore hub admit": "as fedcore hub serve",
+    "fedcore evaluate heart-regression": "as fedcore hub serve",
     "fedcore submit": "as fedcore hub serve",
     "fedcore site add-dataset": "needs a site's table; tests/docs/test_study.py runs it",
     "fedcore site unit": "needs a site that has joined",

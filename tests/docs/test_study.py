@@ -88,7 +88,7 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
                 assert "Approved by Data Steward" in receipt
                 assert f"{rounds} masked answers, " in receipt
                 assert f"{', '.join(other for other in SITES if other != site)} ({rounds} answers)" in receipt
-                assert ("Quality measures, masked: accuracy, loss." in receipt) == ("pay off?" in receipt) == (kind == "network")
+                assert ("Quality measures, masked: accuracy, loss, roc_auc." in receipt) == ("pay off?" in receipt) == (kind == "network")
                 assert study.tab.printed_pages() == 1
             assert study.tab.problems() == []
             assert f"heart-{kind}" in study.tab.follow("Open the full report")

@@ -277,6 +277,7 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
     assert [line.split("\t")[0] for line in completed("")] == [
         "submit",
         "resume",
+        "evaluate",
         "watch",
         "open",
         "why",

@@ -5,6 +5,7 @@ Three hospitals describe their patients and fit two models, and the fourth valid
 
 import base64
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -61,7 +62,8 @@ class HeartStudy(ExitStack):
         for site, file in FILES.items():
             formats = [*FORMAT, *["separator=blanks"] * (site == "hungary")]
             self.run(site, "site", "join", "../organizer/federation.invitation", site, "--code-reviewer=Data Steward")
-            self.run(site, "site", "add-dataset", "heart", data / file, *(f"--format={one}" for one in formats))
+            table = shutil.copyfile(data / file, self.folder / site / file)  # its format is saved beside it
+            self.run(site, "site", "add-dataset", "heart", table, *(f"--format={one}" for one in formats))
         self.run("organizer", "hub", "admit", *(f"../{site}/{site}.reply" for site in FILES))
         self.start("organizer", "hub", "serve")
         for site in FILES:

@@ -123,4 +123,4 @@ def test_a_sweep_is_interrupted_resumed_and_extended(fedcore, tmp_path):
     assert (moving["rounds_to_target_mean"], moving["rounds_to_target_n"]) == (2, 1)
     assert rows(folder / "settings.csv")[1] == {key: "" if value is None else str(value) for key, value in moving.items()}
     assert (folder / "plots/curves.png").exists()
-    assert "0 of 2 (2 failed)" in (folder / "report.html").read_text()
+    assert "0 of 2 (2 failed)" in (folder / "report.html").read_text().replace("<wbr>", "")
