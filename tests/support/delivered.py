@@ -20,9 +20,9 @@ def reported_metrics(run_dir):
 
 def evaluate_delivered(spec, project, run_dir):
     """Return the metrics of ``model.safetensors`` on the validation data of all workers; none if the task does not evaluate."""
-    module, _, name = spec.task.entrypoint.partition(":")
+    module, _, name = spec.task.worker_entrypoint.partition(":")
     file = project / f"{module}.py"
-    create = runpy.run_path(str(file))[name] if file.exists() else pkgutil.resolve_name(spec.task.entrypoint)
+    create = runpy.run_path(str(file))[name] if file.exists() else pkgutil.resolve_name(spec.task.worker_entrypoint)
     trainers, parts = spec.workers.replicas - (spec.workers.evaluators or 0), defaultdict(list)
     for index in range(spec.workers.replicas):
         state_dir = run_dir / f"state/worker-{index}"  # with the personal layers, if there are any
