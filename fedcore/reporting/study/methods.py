@@ -101,7 +101,7 @@ def _regression(job: StudyJob) -> Iterator[str]:
 
 def _training(job: StudyJob) -> Iterator[str]:
     spec, summary = job.spec, job.summary
-    code = f"the script {spec.task.script.path}" if spec.task.script else f"the task {spec.task.entrypoint}"
+    code = f"the script {spec.task.script.path}" if spec.task.script else f"the task {spec.task.worker_entrypoint}"
     subject = f"The model ({job.model.summary[:1].lower()}{job.model.summary[1:]}) was trained" if job.model else f"The job ran {code}"
     yield f"{subject} on the data of {_holders(job)} for {count(summary['rounds_completed'], 'round')}, with seed {spec.seed}."
     if spec.task.initial_weights:
