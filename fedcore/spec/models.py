@@ -1120,7 +1120,7 @@ class Spec(Model):
             raise broken(
                 ("workers.evaluators", f"{_EVALUATION_JOB} needs task.initialWeights; to train, raise replicas, which includes them")
             )
-        plain = self.model_construct(task=self.task, workers=self.workers)
+        plain = Spec.model_construct(task=self.task, workers=self.workers)
         unused = [".".join(map(to_camel, path.split("."))) for path in _FOR_TRAINING if attrgetter(path)(self) != attrgetter(path)(plain)]
         unused += ["security.secureAggregation"] if self.security.secure_aggregation.mode == "required" else []
         if unused:

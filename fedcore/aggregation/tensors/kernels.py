@@ -102,7 +102,7 @@ class Kernels:
         ``nodes`` must be valid for these features, as `fedcore.models.boosting.trees.is_valid` checks.
         """
         fields = nodes["left"], nodes["feature"], nodes["threshold"], nodes["default_left"], nodes["subset"].any(axis=1), nodes["subset"]
-        arrays = [np.require(field, requirements="CA") for field in fields]
+        arrays = [np.array(field, order="C") for field in fields]  # the copies are aligned
         self._descend(_address(at), _address(columns), at.size, *map(_address, arrays), nodes["subset"].shape[1])
 
     def add_histogram(self, sums: Array, members: Array, derivatives: Array, bins: Array, firsts: Array) -> None:

@@ -55,12 +55,13 @@ def glm_derivatives(model: str, design: Floats, outcome: Floats, predictor: Floa
 
 def add_derivatives(blocks: Iterable[Derivatives]) -> Derivatives:
     """Return the `glm_derivatives` of all rows, given those of consecutive blocks."""
-    terms, weights, gradient, information = [], [], 0.0, 0.0
+    terms, weights = [], []
+    gradient = information = np.zeros(())
     for block in blocks:
         terms.append(block.likelihood)
         weights += block.weights
         gradient, information = gradient + block.gradient, information + block.information
-    return Derivatives(float(np.sum(terms)), np.asarray(gradient), np.asarray(information), [np.concatenate(weights)])
+    return Derivatives(float(np.sum(terms)), gradient, information, [np.concatenate(weights)])
 
 
 def cox_derivatives(

@@ -91,8 +91,8 @@ def _regression(job: StudyJob) -> Iterator[str]:
             yield f"Coefficients have {level} {method} intervals; standard errors are {fit['standard errors']}."
     if "survival.csv" in job.files:
         yield f"Kaplan-Meier curves were estimated from the counts in time bins of {_holders(job)}."
-        level = 100 * float((job.spec.strategy.parameters if job.spec.strategy else {}).get("confidence", 0.95))
-        yield f"They exclude records that lack one of their own columns. Curves and medians have {level:g}% log-log intervals."
+        percent = 100 * float((job.spec.strategy.parameters if job.spec.strategy else {}).get("confidence", 0.95))
+        yield f"They exclude records that lack one of their own columns. Curves and medians have {percent:g}% log-log intervals."
         yield _settings("Settings", parameters)
     if subset := parameters.get("subset"):
         yield f"Only records with {one_line(subset)} were analyzed."
