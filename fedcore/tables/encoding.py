@@ -88,7 +88,7 @@ class TableEncoding(BaseModel):
         return names
 
     def encode_target(self, column: pl.Series) -> NDArray[np.float32]:
-        """Encode an outcome like `encode_column`. An unknown class is always an error, since leaving it out would bias every metric."""
+        """Return an outcome as float32 of shape (rows,). An unknown class is always an error: leaving it out would bias every metric."""
         if column.name in self.categories:
             category_codes(column, self.categories[column.name], remedy="correct the table, because no treatment applies to an outcome")
         return self.encode_column(column)
