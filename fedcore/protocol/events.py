@@ -53,13 +53,15 @@ class Event(BaseModel):
 
     def to_json(self) -> dict[str, Any]:
         """Return the event as a JSON object with ordered keys. For an event that is not from events.jsonl, unknown keys are omitted."""
-        if self.seq < 0:
-            return self.model_dump(include={"time", "event", *self.model_fields_set})
-        return self.model_dump(exclude=self._unknown())
+        shown = {"event", *self.model_fields_set} - {"time"} if self.seq < 0 else None
+        hidden = None if self.seq < 0 else {"time", *self._unknown()}
+        # The time is formatted here, because pydantic turns a Ctrl-C inside a serializer function into an ordinary error.
+        return {"time": format_time(self.time), **self.model_dump(include=shown, exclude=hidden)}
 
     def to_line(self) -> bytes:
         """Return the event as a line of events.jsonl."""
-        return self.__pydantic_serializer__.to_json(self, exclude=self._unknown() or None) + b"\n"
+        others = self.__pydantic_serializer__.to_json(self, exclude={"time", *self._unknown()})
+        return b'{"time":"%s",%s\n' % (format_time(self.time).encode(), others[1:])
 
     def fields(self) -> dict[str, Any]:
         """Return the event's payload: all keys except time, seq, resume and event."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import runpy
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import get_args
 
@@ -51,3 +52,18 @@ def test_what_is_not_known_is_left_out_or_null():
 def test_the_reference_page_is_up_to_date():
     page = runpy.run_path(str(ROOT / "docs" / "site" / "events_page.py"))["page"]()
     assert (ROOT / "docs" / "events.md").read_text("utf-8") == page, "run `make events`"
+
+
+class Interrupting(datetime):
+    """A time during whose formatting Ctrl-C arrives."""
+
+    def astimezone(self, tz=None):
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("seq", [-1, 3])
+@pytest.mark.parametrize("method", ["to_json", "to_line"])
+def test_an_interrupt_during_serialization_stays_an_interrupt(method, seq):
+    event = make_event("round_opened", seq=seq).model_copy(update={"time": Interrupting(1999, 1, 1, tzinfo=UTC)})
+    with pytest.raises(KeyboardInterrupt):
+        getattr(event, method)()
