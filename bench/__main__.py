@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
+from bench.codec_memory import measure_codec_memory
 from bench.federation.kills import measure_federation
 from bench.heart import measure_heart
 from bench.latency import measure_latency
@@ -154,6 +155,7 @@ def parser() -> argparse.ArgumentParser:
     tables.add_argument("kind", choices=["boosting", "logistic"])
     tables.add_argument("--rows", type=int, default=1_000_000, help="number of rows of all sites (1000000)")
     tables.add_argument("--pairs", type=int, default=3, help="number of pairs of job and control (3)")
+    tables.add_argument("--control", choices=["pooled", "ungated", "tenth"], default="pooled", help="see bench/tables.py (pooled)")
     tables.add_argument("--plain", action="store_true", help="without secure aggregation")
 
     transports = benches.add_parser("bytes", help="bytes and accuracy with each way to send updates, relative to complete weights")
@@ -181,7 +183,14 @@ def parser() -> argparse.ArgumentParser:
     peers.add_argument("--repeats", type=int, default=5, help="number of runs of each (5)")
 
     worker = benches.add_parser("worker-memory", help="peak memory of a PyTorch worker, relative to training without FedCore")
-    worker.add_argument("--mb", type=float, default=200.0, help="size of the model in MB (200)")
+    worker.add_argument("--mb", type=float, help="size of the model in MB (200, or 400 with numpy)")
+    codec = worker.add_mutually_exclusive_group()
+    for kind, what in (
+        ("secure", "secure aggregation"),
+        ("int8", "compressed uploads"),
+        ("int8-downloads", "also downloads, and clipping"),
+    ):
+        codec.add_argument(f"--{kind}", dest="codec", action="store_const", const=kind, help=f"a numpy task instead, with {what}")
 
     script = benches.add_parser("script-memory", help="peak memory of a script and its worker, relative to the script alone; needs Linux")
     script.add_argument("--sgd-mb", type=float, default=400.0, help="size in MB of the model that SGD trains (400)")
@@ -271,7 +280,7 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "tables":
             from bench.tables import measure_tables  # needs polars
 
-            return measure_tables(given.kind, given.rows, given.pairs, secure=not given.plain)
+            return measure_tables(given.kind, given.rows, given.pairs, secure=not given.plain, control=given.control)
         case "bytes":
             return measure_transports(given.transports, rounds=given.rounds, seeds=given.seeds, downloads=given.downloads)
         case "simulate":
@@ -287,10 +296,12 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_resume(given.mb, given.break_mb, nginx=given.nginx)
         case "wire":
             return measure_wire(given.workers, given.mb, tls=given.tls)
+        case "worker-memory" if given.codec:
+            return measure_codec_memory(given.codec, given.mb or 400.0)
         case "worker-memory":
             from bench.worker_memory import measure_worker_memory  # imports PyTorch, which takes seconds
 
-            return measure_worker_memory(given.mb)
+            return measure_worker_memory(given.mb or 200.0)
         case "script-memory":
             return measure_script_memory(given.sgd_mb, given.adamw_mb, given.against)
         case "workload":

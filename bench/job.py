@@ -201,7 +201,8 @@ def start_workers(
             if policy:
                 (site := coordinator.run_dir / f"site-{index}").mkdir()
                 (site / "site.yaml").write_text(policy, "utf-8")
-                options += ["--policy", site / "site.yaml", "--job", "bench", "--state-dir", site, "--job-dir", site / "code"]
+                options += ["--policy", site / "site.yaml", "--job", "bench", "--state-dir", site, "--site-dir", site]
+                options += ["--job-dir", site / "code"]
                 (site / "code/bench").mkdir(parents=True)  # a policy hashes the whole project
                 shutil.copy(ROOT / "bench/echo.py", site / "code/bench")
             if coordinator.certificate is not None:

@@ -1,22 +1,34 @@
-"""Time boosting or a logistic regression at three sites against the pooled rows: ``python -m bench tables``.
+"""Time boosting or a logistic regression at three sites: ``python -m bench tables``.
 
-Both sides are whole commands, run in turn on the same cores. The controls are XGBoost's ``hist`` and statsmodels.
+Both sides are whole commands, run in turn on the same cores. The control is one of these:
+
+=========== ==========================================================================================================================
+``pooled``  XGBoost's ``hist`` or statsmodels on all rows, against ``fedcore run``
+``ungated`` a coordinator and workers without policies, against the same with the policy, audit log and release log of a site
+``tenth``   ``fedcore run`` on a tenth of the rows. It also reports a worker's peak memory, relative to its columns as float64
+=========== ==========================================================================================================================
 """
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import polars as pl
+import psutil
 
-from bench.figures import machine, spread, tell
+from bench.figures import machine, resident, spread, tell
+from bench.job import start_coordinator, start_workers
+from fedcore.spec.loading import load_job
 
 _SITES = 3
 _COLUMNS = [f"x{number}" for number in range(28)]
@@ -52,21 +64,56 @@ def write_job(folder: Path, kind: str, *, secure: bool) -> None:
     (folder / "job.yaml").write_text(json.dumps(job), "utf-8")
 
 
-def measure_tables(kind: str, rows: int, pairs: int, *, secure: bool) -> dict[str, Any]:
+def measure_tables(kind: str, rows: int, pairs: int, *, secure: bool, control: str) -> dict[str, Any]:
     """Return the ratio of FedCore's wall time to the control's."""
-    with tempfile.TemporaryDirectory() as name:
-        folder, times = Path(name), []
-        write_tables(folder, rows)
-        write_job(folder, kind, secure=secure)
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as name:
+        folder, tenth, times, peaks = Path(name), Path(name) / "tenth", [], list[int]()
+        for place, size in [(folder, rows), *([(tenth, rows // 10)] if control == "tenth" else [])]:
+            place.mkdir(exist_ok=True)
+            write_tables(place, size)
+            write_job(place, kind, secure=secure)
         for pair in range(pairs):
-            own = _time(folder, "-m", "fedcore.cli.main", "run", "job.yaml", f"--run-dir=run-{pair}", "--no-report", "--quiet")
-            times.append((round(own, 1), round(_time(folder, "-c", _READ + _CONTROLS[kind]), 1)))
+            run = ["-m", "fedcore.cli.main", "run", "job.yaml", f"--run-dir=run-{pair}", "--no-report", "--quiet"]
+            if control == "pooled":
+                times.append((_time(folder, run), _time(folder, ["-c", _READ + _CONTROLS[kind]])))
+            elif control == "tenth":
+                times.append((_time(folder, run, peaks), _time(tenth, run, [])))
+            else:
+                times.append((_time_workers(folder, has_policies=True), _time_workers(folder, has_policies=False)))
             tell(f"FedCore {times[-1][0]} s, control {times[-1][1]} s")
-    ratios = spread("ratio", [own / control for own, control in times], 2)
-    return {"bench": "tables", "kind": kind, "rows": rows, "secure": secure, **ratios, "seconds": times, **machine()}
+    found: dict[str, Any] = spread("ratio", [own / other for own, other in times], 2)
+    if peaks:
+        found |= {"peak_mb": round(max(peaks) / 1e6), "memory_ratio": round(max(peaks) / (8 * (len(_COLUMNS) + 1) * rows / _SITES), 2)}
+    return {"bench": "tables", "kind": kind, "rows": rows, "secure": secure, "control": control, **found, "seconds": times, **machine()}
 
 
-def _time(folder: Path, *arguments: str) -> float:
+def _time(folder: Path, arguments: list[str], peaks: list[int] | None = None) -> float:
+    """Return the seconds of a Python command. ``peaks`` receives the peak resident bytes of the workers that it starts."""
     began = time.monotonic()
-    subprocess.run([sys.executable, *arguments], cwd=folder, check=True, stdout=subprocess.DEVNULL)
-    return time.monotonic() - began
+    with psutil.Popen([sys.executable, *arguments], cwd=folder, stdout=subprocess.DEVNULL) as process:
+        while peaks is not None and process.poll() is None:
+            with suppress(psutil.Error, OSError, AssertionError):  # a process has just ended
+                workers = [child for child in process.children(recursive=True) if child.name().startswith("fedcore worker")]
+                peaks += [resident("VmHWM", child.pid) for child in workers]
+            with suppress(psutil.TimeoutExpired):
+                process.wait(0.1)
+        if process.wait():
+            raise SystemExit(f"{' '.join(arguments)} has failed")
+    return round(time.monotonic() - began, 2)
+
+
+def _time_workers(folder: Path, *, has_policies: bool) -> float:
+    """Return the seconds from starting a coordinator and its workers until the job has ended."""
+    task = load_job(folder / "job.yaml").spec.task
+    limits = {"epochs": 1, "rounds": 1000}
+    rule = {"name": "bench", "entrypoint": task.worker_entrypoint, "parameters": dict(task.parameters), "limits": limits}
+    dataset = {"path": str(folder), "allow": "detailed" if task.analysis == "boosting" else "aggregate"}
+    policy = json.dumps({"datasets": {"rows": dataset}, "jobs": [rule]}) if has_policies else ""
+    began = time.monotonic()
+    with (
+        patch.dict(os.environ, {} if has_policies else {"FEDCORE_DATA": str(folder)}, OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1"),
+        start_coordinator((folder / "job.yaml").read_text("utf-8")) as coordinator,
+        start_workers(coordinator, _SITES, entrypoint=task.worker_entrypoint, policy=policy),
+    ):
+        coordinator.finish()
+        return round(time.monotonic() - began, 2)

@@ -6,7 +6,6 @@ same way and saves it.
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import tempfile
@@ -17,7 +16,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from bench.figures import machine, tell
+from bench.figures import machine, resident, tell
 from fedcore.tasks import Context, Evaluated, TorchTask, Weights
 
 if TYPE_CHECKING:
@@ -68,13 +67,6 @@ class MeasuredTask(TorchTask):
         evaluated = super().evaluate(weights)
         self._report.write_text(f"{self._before} {resident('VmHWM')}", "ascii")
         return evaluated
-
-
-def resident(name: str) -> int:
-    """Return VmRSS, the resident memory, or VmHWM, its peak, in bytes."""
-    found = re.search(rf"{name}:\s+(\d+)", Path("/proc/self/status").read_text("ascii"))
-    assert found is not None
-    return int(found[1]) * 1024
 
 
 def train_alone(path: Path, width: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
@@ -69,18 +69,19 @@ class Workspace:
         """One buffer per lane, with room for two stripes."""
         self.start_all = start_all
         self._begin_mean = begin_mean or ExactMean
-        self._sums: list[Integers] = []
+        self._sums: Integers = np.empty((0, BLOCK_VALUES), np.int64)
 
     def begin_mean(self, base: BaseVersion) -> Mean:
         """Begin the weighted mean of a round."""
         return self._begin_mean(base, self)
 
     def sums(self, blocks: Sequence[int]) -> list[Integers]:
-        """Return uninitialized int64 arrays of shape (blocks, 64), one per block count. They are reused if the counts are unchanged."""
-        if [len(sums) for sums in self._sums] != list(blocks):
-            self._sums = []  # frees the old arrays before the new ones are allocated
-            self._sums = [np.empty((count, BLOCK_VALUES), np.int64) for count in blocks]
-        return self._sums
+        """Return uninitialized int64 arrays of shape (blocks, 64), one per block count, in the memory of the previous call if they fit."""
+        ends = [0, *accumulate(blocks)]
+        if len(self._sums) < ends[-1]:
+            del self._sums  # frees the old array before the new one is allocated
+            self._sums = np.empty((ends[-1], BLOCK_VALUES), np.int64)
+        return [self._sums[start:stop] for start, stop in pairwise(ends)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -248,7 +248,7 @@ class ExactSum:
             case DtypeKind.FLOAT:
                 return self._sums / (samples * np.ldexp(1.0, np.where(self._units == NO_EXPONENT, 0, -self._units)))[:, None]
             case DtypeKind.INTEGER:
-                return _rounded_quotients(self._sums, samples)
+                return self._sums if samples == 1 else _rounded_quotients(self._sums, samples)
             case DtypeKind.BOOL:
                 return 2 * self._sums > samples
 

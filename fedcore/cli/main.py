@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from contextlib import contextmanager
@@ -25,9 +26,11 @@ if TYPE_CHECKING:
 
 _USAGE = 2
 _INTERRUPTED = 130
+_STARTED_OFTEN = {"run", "coordinator", "worker", "strategy"}
 _PRELOAD = (
     "fedcore.cli.main",
     "fedcore.cli.process_command",
+    "fedcore.cli.warm_up",
     "fedcore.coordinator.live_page",
     "fedcore.coordinator.config",
     "fedcore.coordinator.main",
@@ -73,7 +76,15 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # the terminal may not be able to print ● and ✔
-    app(prog_name="fedcore")
+    (_with_only(sys.argv[1]) if sys.argv[1:2] and sys.argv[1] in _STARTED_OFTEN else app)(prog_name="fedcore")
+
+
+def _with_only(name: str) -> typer.Typer:
+    """Return the application with one command. Building all the others would take each process of a run a tenth of a second."""
+    reduced = copy.copy(app)
+    reduced.registered_commands = [one for one in app.registered_commands if getattr(one.callback, "__name__", "") == name]
+    reduced.registered_groups = []
+    return reduced
 
 
 def _show_version(wanted: bool) -> None:  # noqa: FBT001 - typer's form of a callback
@@ -639,7 +650,7 @@ def strategy(
     entrypoint: Annotated[str, typer.Argument(help="The job's strategy.entrypoint.")],
     *,
     socket: Annotated[Path, typer.Option(help="Unix socket to listen on, as given to the coordinator.")] = Path("strategy.sock"),
-    socket_fd: Annotated[int | None, typer.Option(hidden=True)] = None,
+    socket_fd: Annotated[int | None, typer.Option(envvar="FEDCORE_STRATEGY_FD", hidden=True)] = None,
     job_dir: Annotated[Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder to import the entrypoint from.")] = None,
     data: Annotated[Path | None, typer.Option(envvar="FEDCORE_DATA", help="Folder that the strategy gets as context.data_dir.")] = None,
 ) -> None:

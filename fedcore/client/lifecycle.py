@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol, Self
 
 import numpy as np
 
+from fedcore._util.files.scratch import scratch_copy
 from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
 from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.tensors.update import ModelBytes, Update
@@ -18,7 +19,7 @@ from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.aggregation.transforms.clipping import Clipping
 from fedcore.aggregation.transforms.registry import make_transforms
 from fedcore.aggregation.transforms.transform import Transform
-from fedcore.client.state import StateStore
+from fedcore.client.state import StateStore, read_array
 from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
 
@@ -168,7 +169,7 @@ class Client:
         With a strategy's ``request``, the weights come from the request, and ``file`` is the blank reply to fill in.
         """
         carried = self._restore(order)
-        base = ModelBytes(file.layout, memoryview(bytes(file.body) if self._pipeline.needs_base else b""))
+        base = ModelBytes(file.layout, scratch_copy(file.body) if self._pipeline.needs_base else memoryview(b""))
         report = self._flag_lost_state(self._trainer.train(order, file, activity, request))
         if report.declined:
             return Contribution(report)
@@ -210,7 +211,7 @@ class Client:
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
         self._has_snapshot, self._lost_state = bool(snapshots), bool(order.has_state and not snapshots)
         if not snapshots:
-            return self._load({name: value.copy() for name, value in self._initial.items()})
+            return self._load(self._initial)
         for number, pending in snapshots:
             if pending:
                 if self._accepted is not None:
@@ -221,7 +222,7 @@ class Client:
 
     def _load(self, snapshot: Weights) -> Weights:
         self._state.clear()
-        self._state.update(_with_prefix(_TASK, snapshot))
+        self._state.update({name: read_array(value) for name, value in _with_prefix(_TASK, snapshot).items()})
         return _with_prefix(_UPLOAD, snapshot)
 
 

@@ -7,18 +7,22 @@ a global model, and says so in its next order (`fedcore.protocol.messages.TaskOr
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import xxhash
 
+from fedcore._util.files.scratch import copy_into, in_pieces, view_file
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.aggregation.tensors.weights_file import WeightsFile, encode_header
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
+    from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.task import Weights
 
 _PENDING, _COMMITTED = "pending", "safetensors"
@@ -43,10 +47,18 @@ class StateStore:
 
     def write(self, round_number: int, arrays: Weights) -> None:
         """Store the state after training as a pending snapshot. The arrays may have any shape, and any dtype that can be averaged."""
-        file = WeightsFile.encode({**arrays, _CHECKSUM: np.zeros(8, np.uint8)})
-        _stored_checksum(file)[:] = xxhash.xxh3_64_digest(file.body)
+        checksum = np.zeros(8, np.uint8)
+        given = {name: np.asarray(array) for name, array in arrays.items()} | {_CHECKSUM: checksum}
+        layout, header = encode_header(given)
+
+        def parts() -> Iterator[memoryview]:
+            yield memoryview(header)
+            for tensor in layout.tensors:
+                yield from in_pieces(_bytes_of(given[tensor.name]))
+
+        checksum.data[:] = _hash(parts())
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(self._path(round_number, _PENDING), file.body, mode=0o600)
+        write_atomically(self._path(round_number, _PENDING), parts(), mode=0o600)
         sync_directory(self._folder)
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[tuple[int, bool]]:
@@ -79,6 +91,8 @@ class StateStore:
     def read(self, round_number: int, *, pending: bool = False) -> Weights:
         """Return the arrays of a snapshot, with the shapes and dtypes that were written (bfloat16 as float32).
 
+        They are read-only, and may be mapped from the file. `read_array` copies one.
+
         Raises
         ------
         WeightsFormatError
@@ -86,7 +100,7 @@ class StateStore:
         """
         path = self._path(round_number, _PENDING if pending else _COMMITTED)
         try:
-            file = WeightsFile(bytearray(path.read_bytes()))
+            file = WeightsFile(cast("bytearray", view_file(path)))
             if _is_intact(file):
                 return {name: array for name, array in file.tensors().items() if name != _CHECKSUM}
         except WeightsFormatError:
@@ -103,16 +117,29 @@ class StateStore:
         return self._folder / f"{round_number:06d}.{kind}"
 
 
-def _stored_checksum(file: WeightsFile) -> memoryview:
-    tensor = file.layout.tensor(_CHECKSUM)
-    start = file.layout.header_bytes + tensor.offset
-    return file.body[start : start + tensor.nbytes]
+def read_array(array: Array) -> Array:
+    """Return a writable copy of an array of a snapshot, with the same shape and dtype."""
+    copy = np.empty_like(array, order="C")
+    copy_into(_bytes_of(copy), _bytes_of(array))
+    return copy
+
+
+def _bytes_of(array: Array) -> memoryview:
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+
+
+def _hash(parts: Iterable[memoryview]) -> bytes:
+    digest = xxhash.xxh3_64()
+    for part in parts:
+        digest.update(part)
+    return digest.digest()
 
 
 def _is_intact(file: WeightsFile) -> bool:
-    """Return whether a snapshot matches its checksum, which is set to zero."""
+    """Return whether a snapshot matches its checksum."""
     if _CHECKSUM not in file.layout.indices:
         return False
-    stored = _stored_checksum(file)
-    checksum, stored[:] = bytes(stored), bytes(stored.nbytes)
-    return checksum == xxhash.xxh3_64_digest(file.body)
+    tensor, body = file.layout.tensor(_CHECKSUM), file.body
+    start = file.layout.header_bytes + tensor.offset
+    stop = start + tensor.nbytes
+    return body[start:stop] == _hash(chain(in_pieces(body[:start]), [memoryview(bytes(tensor.nbytes))], in_pieces(body[stop:])))

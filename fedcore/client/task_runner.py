@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import contextmanager
 from copy import deepcopy
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -220,7 +221,8 @@ class TaskRunner:
         # Evaluate on copies, because the task may fine-tune the model first.
         if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:
             state = {name: value.copy() for name, value in self.state.items()}
-            evaluated = self._evaluate(file.copy().tensors() if request is None else request.arguments()[0], order, order.round - 1)
+            evaluate = partial(self._evaluate, order=order, version=order.round - 1)
+            evaluated = file.use_copy(evaluate) if request is None else evaluate(request.arguments()[0])
             self.state.clear()
             self.state.update(state)
         weights, extra = (file.tensors(), {}) if request is None else request.arguments()

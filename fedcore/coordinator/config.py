@@ -70,7 +70,9 @@ class CoordinatorOptions(ServerOptions):
         "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
         "tracker": "FEDCORE_TRACKERS",
     }
-    INTERNAL: ClassVar[frozenset[str]] = frozenset({"attempt", "termination_file", "lifeline_fd", "events_fd", "project_archive"})
+    INTERNAL: ClassVar[frozenset[str]] = frozenset(
+        {"attempt", "termination_file", "lifeline_fd", "events_fd", "strategy_fd", "project_archive"}
+    )
 
     job: Path
     """Job file (YAML or JSON). Changes take effect while the job runs."""
@@ -100,6 +102,8 @@ class CoordinatorOptions(ServerOptions):
     """Pipe from the parent process. When it closes, this process exits too."""
     events_fd: int | None = Field(None, ge=0)
     """Pipe that also receives each line of events.jsonl. If it is non-blocking and full, lines are skipped."""
+    strategy_fd: int | None = Field(None, ge=0)
+    """Connected socket of a fedcore strategy that the parent process has started."""
     namespace: str = ""
     """Namespace label of metrics that are pushed to a Pushgateway."""
     pushgateway: Annotated[str, AfterValidator(_check_url)] = ""

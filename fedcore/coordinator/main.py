@@ -419,7 +419,7 @@ class Coordinator:
                 seed_secret = read_or_create_key(options.run_dir / STATE / ".strategy-seed")
             except ValueError as error:
                 raise UnwritableError(f"cannot use {error}") from None
-            process = StrategyProcess(job.spec.strategy.entrypoint, options.strategy_socket)
+            process = StrategyProcess(job.spec.strategy.entrypoint, options.strategy_socket, options.strategy_fd)
             aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS, seed_secret)
         parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial

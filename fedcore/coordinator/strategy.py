@@ -43,14 +43,17 @@ _CONNECT_SECONDS = 0.2
 
 
 class StrategyProcess:
-    """A connection to ``fedcore strategy``. It starts that process itself, unless ``path`` names the socket of a running one."""
+    """A connection to ``fedcore strategy``. It starts that process itself, unless ``path`` names the socket of a running one.
 
-    def __init__(self, entrypoint: str, path: Path | None) -> None:
+    ``descriptor`` is a connected socket, which is used until its process dies.
+    """
+
+    def __init__(self, entrypoint: str, path: Path | None, descriptor: int | None = None) -> None:
         self._entrypoint, self._path = entrypoint, path
         self._child: subprocess.Popen[bytes] | None = None
         self._closed = False
         self._received: list[bytearray] = []
-        self._connection = self._spawn() if path is None else None
+        self._connection = socket.socket(fileno=descriptor) if descriptor is not None else self._spawn() if path is None else None
 
     def call(self, order: StepOrder, files: Sequence[Path | memoryview]) -> tuple[dict[str, Any], list[bytearray]]:
         """Run one step of the strategy, and return the header and files of its answer. If the process dies, retry once with a new one.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import time
 from collections import deque
 from contextlib import contextmanager
@@ -50,7 +51,7 @@ from fedcore.supervision.supervisor import JobFinished, SendSignal, StartProcess
 from fedcore.tasks.digest import hash_code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from fedcore._util.process.launcher import Launcher
@@ -132,6 +133,7 @@ class Plan:
 
 
 _DRAIN_SECONDS = 5
+_STRATEGY = "strategy"
 
 
 def run_job(plan: Plan, view: View, launcher: Launcher, *, on_stop: Callable[[], None] = lambda: None) -> dict[str, Any]:
@@ -171,6 +173,8 @@ class _Runner:
         if starter := os.environ.get("FEDCORE_LIFELINE_FD"):  # a pipe whose other end closes with the process that started this one
             self.monitor.watch(int(starter), lambda: self._starter_is_gone(int(starter)))
         self._events: int | None = None
+        self._strategy = ""
+        """Name of the process that runs the strategy for the current coordinator."""
         self._in_bucket = spec.coordinator.checkpoint.url is not None
         """If so, the job has ended only when its coordinator has exited with a result. Until then, it may still be uploading."""
         self.stop_requests = 0
@@ -194,7 +198,10 @@ class _Runner:
             for _ in range(stop_requests):
                 self._perform(self._supervisor.handle(StopRequested(), time.monotonic()))
             for _, exited in exits:
+                if exited.name.startswith(_STRATEGY):  # the coordinator notices, and starts the next one itself
+                    continue
                 if exited.name == COORDINATOR:
+                    self.monitor.send(self._strategy, signal.SIGKILL)
                     self._take_events()  # they show whether the coordinator has ended the job
                     if self._in_bucket and exited.end is not None:
                         self._perform(self._supervisor.handle(JobFinished(0), time.monotonic()))
@@ -258,6 +265,8 @@ class _Runner:
         descriptors = {}
         if start.name == COORDINATOR:
             arguments = self._plan.coordinator_arguments
+            if (strategy := self._plan.job.spec.strategy) is not None:
+                descriptors["FEDCORE_STRATEGY_FD"] = self._start_strategy(strategy.entrypoint, start.attempt, own)
             descriptors["FEDCORE_EVENTS_FD"] = self._open_events()
         else:
             arguments = self._plan.worker_arguments(start.name, start.attempt)
@@ -268,6 +277,17 @@ class _Runner:
         self.monitor.start(start.name, arguments, own, log=log, termination=termination, descriptors=descriptors)
         for descriptor in descriptors.values():
             os.close(descriptor)
+
+    def _start_strategy(self, entrypoint: str, attempt: int, variables: Mapping[str, str]) -> int:
+        """Start the strategy's process, which is faster from the fork server than from the coordinator. Return a socket to it."""
+        directory, (own, other), self._strategy = self._plan.directory, socket.socketpair(), f"{_STRATEGY}-{attempt}"
+        with other:
+            log, termination = directory.logs / f"{COORDINATOR}.log", directory.private / f"{_STRATEGY}.end"
+            descriptors = {"FEDCORE_STRATEGY_FD": other.fileno()}
+            self.monitor.start(
+                self._strategy, [_STRATEGY, entrypoint], variables, log=log, termination=termination, descriptors=descriptors
+            )
+        return own.detach()
 
     def _open_events(self) -> int:
         """Create the pipe that wakes the loop when the coordinator writes an event, and return its writing end.

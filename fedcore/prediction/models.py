@@ -14,7 +14,7 @@ from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.models.boosting.export import to_xgboost
 from fedcore.models.boosting.options import MAX_DEPTH
-from fedcore.models.boosting.trees import at_roots, descend, is_valid, iterations
+from fedcore.models.boosting.trees import add_leaf_values, at_roots, descend, is_valid, iterations
 from fedcore.models.network.export import to_onnx
 from fedcore.models.network.layers import list_layers, network_margins
 from fedcore.models.objectives import to_predictions
@@ -224,7 +224,7 @@ class _BoostingModel(_EncodedModel):
         columns = np.ascontiguousarray(self._description.ordinal(table, unknown_categories).T)
         margins = np.tile(self._weights["base"].astype(np.float64), (table.height, 1))
         for nodes in iterations(self._weights):
-            margins += nodes["value"][descend(nodes, columns, at_roots(margins.shape[1], table.height))].T
+            add_leaf_values(margins, nodes, descend(nodes, columns, at_roots(margins.shape[1], table.height)))
         return margins
 
 

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedcore._util.files.scratch import in_pieces
+
 _WORD_BYTES = 8
-_PIECE_BYTES = 2**20
 _MODULUS = 2**64
 
 
 def sum64(body: memoryview) -> str:
     """Return the checksum of a whole body."""
     total = Sum64()
-    for start in range(0, body.nbytes, _PIECE_BYTES):
-        total.update(body[start : start + _PIECE_BYTES])
+    for piece in in_pieces(body):
+        total.update(piece)
     return total.hexdigest()
 
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 Hex = Annotated[str, StringConstraints(pattern="^[0-9a-f]{64}$")]
 """32 bytes in hex."""
-SUM_FORMAT = 2
+SUM_FORMAT = 3
 """Version of the messages and the encoding of secure aggregation. Peers with different versions refuse each other."""
 ORGANIZER, NOBODY = "organizer", "nobody"
 """Placeholders that a roster may have instead of a key. Any key may fill the organizer's slots, but together they count as one

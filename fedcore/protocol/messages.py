@@ -7,6 +7,7 @@ ones are sent as decimal strings, which the models convert back.
 from __future__ import annotations
 
 import json
+import operator
 from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
@@ -133,9 +134,9 @@ class Message(BaseModel):
         return to_struct(self)
 
 
-def to_struct(model: BaseModel) -> dict[str, Any]:
+def to_struct(model: BaseModel, *, defaults: bool = True) -> dict[str, Any]:
     """Return a model as an XML-RPC struct: without members that are None, and with integers beyond 32 bits as strings."""
-    struct: dict[str, Any] = _to_xmlrpc(model.model_dump(mode="json", by_alias=True))
+    struct: dict[str, Any] = _to_xmlrpc(model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults))
     return struct
 
 
@@ -374,22 +375,22 @@ class SumStep(StrEnum):
 
 
 class SumOrder(Message):
-    """The part of a ``sum`` task that says what to do."""
+    """The part of a ``sum`` task that says what to do. Members that are empty are not sent."""
 
     step: SumStep
-    cohort: SumCohort
-    """The members."""
-    encrypted_shares: dict[int, str] = Field(default_factory=dict)
-    """For ``upload`` and ``open``: the encrypted shares that the other members sent to this one, by index."""
-    counted: tuple[int, ...] = ()
+    cohort: SumCohort | None = None
+    """For ``share``: the members. A worker keeps this list for the later steps."""
+    encrypted_shares: dict[int, str] = Field(default_factory=dict, exclude_if=operator.not_)
+    """For ``upload``, ``open``, and ``agree`` if all members are counted: the encrypted shares for this member, by sender."""
+    counted: tuple[int, ...] = Field((), exclude_if=operator.not_)
     """For ``agree`` and ``open``: members whose updates are in the sum."""
-    signatures: dict[int, str] = Field(default_factory=dict)
+    signatures: dict[int, str] = Field(default_factory=dict, exclude_if=operator.not_)
     """For ``open``: signatures of this list, by index."""
-    holders: dict[str, tuple[int, ...]] = Field(default_factory=dict)
+    holders: dict[str, tuple[int, ...]] = Field(default_factory=dict, exclude_if=operator.not_)
     """For ``share``: the members that add up each metric (`fedcore.privacy.secure_aggregation.metrics`)."""
-    bins: dict[str, int] = Field(default_factory=dict)
+    bins: dict[str, int] = Field(default_factory=dict, exclude_if=operator.not_)
     """For ``share``: the number of coarse bins of each histogram of scores (`fedcore.metrics.coarse`). Others keep their fine bins."""
-    eval_samples: dict[int, _Count] = Field(default_factory=dict)
+    eval_samples: dict[int, _Count] = Field(default_factory=dict, exclude_if=operator.not_)
     """With ``bins``: the validation samples from which they were chosen, by index."""
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from xml.parsers.expat import ExpatError
 
+import pybase64
 from defusedxml.common import DefusedXmlException
 from defusedxml.xmlrpc import DefusedExpatParser
 
@@ -84,7 +85,7 @@ def _encode(value: Any, parts: list[bytes]) -> None:
                 raise ValueError(f"XML-RPC cannot represent {value}")
             parts.append(b"<double>%s</double>" % repr(value).encode())
         case bytes() | bytearray() | memoryview():
-            parts += (b"<base64>", binascii.b2a_base64(value, newline=False), b"</base64>")
+            parts += (b"<base64>", pybase64.b64encode(value), b"</base64>")
         case dict():
             parts.append(b"<struct>")
             for key, item in value.items():
@@ -103,6 +104,8 @@ def _encode(value: Any, parts: list[bytes]) -> None:
 
 
 def _escape(text: str) -> bytes:
+    if text.isascii() and text.isprintable() and "&" not in text and "<" not in text and ">" not in text:  # nearly all, and much faster
+        return text.encode()
     valid = _INVALID_CHARACTERS.sub("\ufffd", text)
     return valid.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("\r", "&#13;").encode()
 
@@ -221,9 +224,18 @@ _PIECE_BYTES = 64 * 1024
 def _parse(body: bytes, root: str) -> _DocumentReader:
     document = _Document(root)
     view = memoryview(body)
-    for start in range(0, len(body), _PIECE_BYTES):
+    for start in range(_feed_first_base64(document, body), len(body), _PIECE_BYTES):
         document.feed(view[start : start + _PIECE_BYTES])
     return document.close()
+
+
+def _feed_first_base64(document: _Document, body: bytes) -> int:
+    """Parse the body up to the end of its first base64 value, which bypasses Expat if it has no spaces. Return where to continue."""
+    start = body.find(b"<base64>", 0, _PIECE_BYTES) + len(b"<base64>")
+    if start < len(b"<base64>") or (end := body.find(b"<", start)) < 0:
+        return 0
+    document.feed(body[:start])
+    return end if document.reader.take_base64(memoryview(body)[start:end]) else start
 
 
 class _Document:
@@ -381,6 +393,18 @@ class _DocumentReader:
             element.text.append(text)
         elif text.strip():
             raise InvalidXmlError(f"text inside <{element.tag or 'document'}>")
+
+    def take_base64(self, text: memoryview) -> bool:
+        """Decode the complete content of a base64 element that has just begun, and return whether that was possible."""
+        element = self._open[-1]
+        if element.decoded is None or element.text or len(text) % 4:
+            return False
+        try:
+            element.decoded += pybase64.b64decode(text, validate=True)
+        except ValueError:
+            return False
+        element.padded = bytes(text[-1:]) == b"="
+        return True
 
     def end(self, tag: str) -> None:
         element = self._open.pop()

@@ -25,6 +25,7 @@ from pydantic import TypeAdapter
 
 from fedcore._util.process.frames import receive_frame, send_frame
 from fedcore._util.process.log import log_failure
+from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.errors import StrategyError, StrategyMistakeError
@@ -89,6 +90,7 @@ def serve(entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: 
         calls.put((future, partial(answer, head, files, job_dir, data_dir, spare)))
         return future
 
+    keep_freed_memory()
     threading.Thread(target=_accept, args=(address, submit), name="socket", daemon=True).start()
     with suppress(EntrypointError):  # while the workers start; the first step reports an error
         load_strategy(entrypoint, job_dir)

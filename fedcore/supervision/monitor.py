@@ -91,11 +91,11 @@ class ProcessMonitor:
 
     def wait(self, timeout: float | None) -> Happened:
         """Wait for a signal, an exit or a watched descriptor, for at most ``timeout`` seconds."""
-        for key, _ in self._selector.select(timeout):
-            if key.data is not None:
-                key.data()
+        ready = {key.fd: key.data for key, _ in self._selector.select(timeout)}
+        for on_readable in filter(None, ready.values()):
+            on_readable()
         stop_requests = self._signals.taken()  # first, or the SIGCHLD of an exit in between would be lost
-        ended = [key for key, process in self._processes.items() if process.ended]
+        ended = [key for key, process in self._processes.items() if process.child.sentinel in {None, *ready} and process.ended]
         return Happened(stop_requests, [(job, self._reap(job, name)) for job, name in ended])
 
     def _reap(self, job: str, name: str) -> Exited:

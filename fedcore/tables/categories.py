@@ -36,7 +36,7 @@ MISSING = -1
 """The code of a missing value."""
 _NUMBER = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,3})?")
 _LISTED = 10
-_REMEDY = "correct the table, or treat them as missing (--unknown-categories missing, or in a job unknownCategories: missing)"
+REMEDY = "correct the table, or treat them as missing (--unknown-categories missing, or in a job unknownCategories: missing)"
 
 
 def category_name(value: Any) -> str:
@@ -98,7 +98,7 @@ def find_lookalikes(names: Iterable[str]) -> tuple[str, str] | None:
     return None
 
 
-def category_codes(column: pl.Series, categories: Sequence[str], unknown: Treatment = "error", remedy: str = _REMEDY) -> NDArray[np.int64]:
+def category_codes(column: pl.Series, categories: Sequence[str], unknown: Treatment = "error", remedy: str = REMEDY) -> NDArray[np.int64]:
     """Return the position of each value among a model's categories, as int64 of shape (rows,), or `MISSING`.
 
     Raises
@@ -118,7 +118,7 @@ def category_codes(column: pl.Series, categories: Sequence[str], unknown: Treatm
     if unknown != "missing" and (others := sort_categories(set(names.drop_nulls().unique()) - set(codes))):
         problem = f'column "{column.name}" has categories that the model does not know'
         raise TableError(f"{problem}; {remedy}", f"{problem}: {_quote(others)}. It knows {_quote(categories)}; {remedy}")
-    return np.array([codes.get(name, MISSING) for name in names], np.int64)
+    return names.replace_strict(codes, default=MISSING).to_numpy().astype(np.int64) if codes else np.full(len(names), MISSING, np.int64)
 
 
 def _as_number(category: str) -> str:

@@ -13,6 +13,7 @@ from fedcore.tables.table_format import DEFAULT_MISSING, find_format_file
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
     from pathlib import Path
 
     from fedcore.tables.table_format import TableFormat
@@ -35,27 +36,41 @@ class _UnclearColumnError(Exception):
         self.problem, self.settings, self.row = problem, settings, int(rows.arg_true()[0]) + 1
 
 
-def convert_columns(file: Path, table: pl.DataFrame, declared: TableFormat, separator: str | None) -> pl.DataFrame:
-    """Apply a format to a file's columns. ``separator`` is None for Parquet, whose strings are converted only if the format says so.
+def convert_columns(
+    file: Path,
+    names: Sequence[str],
+    read: Callable[[str], pl.Series],
+    declared: TableFormat,
+    separator: str | None,
+    *,
+    usecols: Collection[str] | None,
+    float32: Collection[str],
+) -> pl.DataFrame:
+    """Apply a format to a file's columns, which ``read`` returns by name, or only to those in ``usecols``.
+
+    ``separator`` is None for Parquet, whose strings are converted only if the format says so. The columns in ``float32`` are narrowed.
 
     Raises
     ------
     TableError
         It lists every column that is ambiguous or does not fit the format.
     """
-    if unknown := [name for name in [*declared.missing_in, *declared.text, *declared.numbers, *declared.dates] if name not in table]:
+    if unknown := [name for name in [*declared.missing_in, *declared.text, *declared.numbers, *declared.dates] if name not in names]:
         raise TableError("the format names a column that the table lacks", f'{file} has no column "{unknown[0]}", which its format names')
-    cells = [_mark_missing(column, declared) for column in table]
+    wanted = [name for name in names if usecols is None or name in usecols]
+    cells = {name: _mark_missing(read(name), declared) for name in names} if separator == "," else {}
     # A comma-separated file has decimal points, unless it shows otherwise.
     point_is_decimal = separator == "," and not any(
-        _is_mostly(column, column.str.contains(_number_pattern(",", "."))) and column.str.contains(",", literal=True).any()
-        for column in cells
+        column.str.contains(",", literal=True).any() and _is_mostly(column, column.str.contains(_number_pattern(",", ".")))
+        for column in cells.values()
         if column.name not in declared.text
     )
     converted, public, private = [], [], []
-    for position, column in enumerate(cells, 1):
+    for name in wanted:
+        position, column = names.index(name) + 1, cells.pop(name) if cells else _mark_missing(read(name), declared)
         try:
-            converted.append(_convert(column, declared, infer=separator is not None, point_is_decimal=point_is_decimal))
+            values = _convert(column, declared, infer=separator is not None, point_is_decimal=point_is_decimal)
+            converted.append(values.cast(pl.Float32) if name in float32 and values.dtype == pl.Float64 else values)
         except _UnclearColumnError as error:
             public.append(f"column {position} {error.problem} (set {error.settings.replace('COLUMN', '...')})")
             private.append(f'column "{column.name}" {error.problem}, as in record {error.row}: set {error.settings}')
@@ -82,16 +97,19 @@ def _mark_missing(column: pl.Series, declared: TableFormat) -> pl.Series:
 
 
 def _mark_missing_numbers(column: pl.Series, declared: TableFormat) -> pl.Series:
-    texts = pl.Series(_codes(column.name, declared), dtype=pl.String)
-    if declared.decimal == "," or declared.thousands != ",":
-        texts = texts.str.replace(",", ".", literal=True)
     dtype = column.dtype if column.dtype.is_float() else pl.Float64
     values = column.cast(dtype)
-    return _without(column, values.is_nan() | values.is_in(texts.cast(dtype, strict=False).drop_nulls().to_list()))
+    is_missing = values.is_nan()
+    if codes := _codes(column.name, declared):
+        texts = pl.Series(codes, dtype=pl.String)
+        if declared.decimal == "," or declared.thousands != ",":
+            texts = texts.str.replace(",", ".", literal=True)
+        is_missing |= values.is_in(texts.cast(dtype, strict=False).drop_nulls().to_list())
+    return _without(column, is_missing)
 
 
 def _without(column: pl.Series, is_missing: pl.Series) -> pl.Series:
-    return pl.select(pl.when(~is_missing).then(column).alias(column.name)).to_series()
+    return pl.select(pl.when(~is_missing).then(column).alias(column.name)).to_series() if is_missing.any() else column
 
 
 def _convert(column: pl.Series, declared: TableFormat, *, infer: bool, point_is_decimal: bool) -> pl.Series:

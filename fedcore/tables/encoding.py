@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 import numpy as np
 from pydantic import BaseModel, ConfigDict, PositiveFloat
 
-from fedcore.tables.categories import MISSING, TREATMENTS, as_categories, category_codes, find_lookalikes
+from fedcore.tables.categories import MISSING, REMEDY, TREATMENTS, as_categories, category_codes, find_lookalikes
 from fedcore.tasks.errors import TableError
 
 if TYPE_CHECKING:
@@ -38,8 +38,10 @@ class TableEncoding(BaseModel):
     dates: tuple[str, ...] = ()
     """The columns that are dates. They count in seconds since 1970."""
 
-    def encode_column(self, column: pl.Series, unknown_categories: Treatment = "error") -> NDArray[np.float32]:
+    def encode_column(self, column: pl.Series, unknown_categories: Treatment = "error", remedy: str = REMEDY) -> NDArray[np.float32]:
         """Return positions of categories or standardized numbers, as float32 of shape (rows,), with NaN where a value is missing.
+
+        ``remedy`` ends the error about an unknown category.
 
         Raises
         ------
@@ -50,7 +52,7 @@ class TableEncoding(BaseModel):
 
         name, dtype = column.name, column.dtype
         if name in self.categories:
-            codes = category_codes(column, self.categories[name], unknown_categories)
+            codes = category_codes(column, self.categories[name], unknown_categories, remedy)
             return np.where(codes == MISSING, np.nan, codes).astype(np.float32)
         is_date = isinstance(dtype, pl.Date | pl.Datetime)
         if column.count() and not (is_date if name in self.dates else dtype.is_numeric() or dtype == pl.Boolean):
@@ -89,9 +91,7 @@ class TableEncoding(BaseModel):
 
     def encode_target(self, column: pl.Series) -> NDArray[np.float32]:
         """Return an outcome as float32 of shape (rows,). An unknown class is always an error: leaving it out would bias every metric."""
-        if column.name in self.categories:
-            category_codes(column, self.categories[column.name], remedy="correct the table, because no treatment applies to an outcome")
-        return self.encode_column(column)
+        return self.encode_column(column, remedy="correct the table, because no treatment applies to an outcome")
 
     def describe_gaps(self, table: pl.DataFrame) -> list[str]:
         """Return a warning for each feature in a table that has no values, or has unknown categories that count as missing."""

@@ -9,6 +9,8 @@ from fedcore.tables.table_format import find_format_file, read_format
 from fedcore.tasks.errors import InvalidParameterError, TableError, TaskSetupError
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     import polars as pl
 
     from fedcore.tables.table_format import TableFormat
@@ -63,7 +65,7 @@ def site_table(context: Context) -> Path:
     return path
 
 
-def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
+def read_table(path: Path | str, *, usecols: Collection[str] | None = None, float32: Collection[str] = (), **settings: Any) -> pl.DataFrame:
     r"""Read a CSV or Parquet file, or a folder of them with the same columns.
 
     The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see docs/tables.md.
@@ -73,6 +75,10 @@ def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
     ----------
     path : Path or str
         The file or the folder.
+    usecols : collection of str, optional
+        Keep only those columns that are named here. The others are not converted, and those of a Parquet file are not even read.
+    float32 : collection of str
+        Round these columns to float32 as they are read, if they would be float64. That halves their memory.
     **settings
         Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``, ``decimal``, ``thousands``, ``missing``,
         ``missing_in``, ``default_missing``, ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
@@ -109,13 +115,13 @@ def read_table(path: Path | str, **settings: Any) -> pl.DataFrame:
     tables = {}
     for file in files:
         try:
-            tables[file] = _read_file(file, read_format(file, settings))
+            tables[file] = _read_file(file, read_format(file, settings), usecols, float32)
         except (OSError, pl.exceptions.PolarsError) as error:
             raise TableError("the table cannot be read", f"cannot read {file}: {str(error).splitlines()[0]}") from error
     return _concatenate(tables)
 
 
-def _read_file(file: Path, declared: TableFormat) -> pl.DataFrame:
+def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | None, float32: Collection[str]) -> pl.DataFrame:
     import polars as pl
 
     from fedcore.tables.columns import convert_columns
@@ -123,11 +129,17 @@ def _read_file(file: Path, declared: TableFormat) -> pl.DataFrame:
 
     if file.suffix.lower() != ".parquet":
         cells, separator = read_delimited(file, declared)
-        return convert_columns(file, cells, declared, separator)
+        return convert_columns(file, cells.columns, cells.get_column, declared, separator, usecols=usecols, float32=float32)
     if unused := [name for name in ("header", "columns", "separator", "encoding") if getattr(declared, name) not in {None, ()}]:
         problem = f"{unused[0]} does not apply to Parquet files"
         raise TableError(problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}")
-    return convert_columns(file, pl.read_parquet(file, glob=False), declared, None)
+    source = pl.scan_parquet(file, glob=False)
+
+    def read_column(name: str) -> pl.Series:  # one at a time, so that only one is ever in memory twice
+        return source.select(pl.nth(names.index(name))).collect().to_series().rechunk()
+
+    names = source.collect_schema().names()
+    return convert_columns(file, names, read_column, declared, None, usecols=usecols, float32=float32)
 
 
 def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:

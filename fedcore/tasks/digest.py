@@ -66,7 +66,7 @@ def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Colle
             folder, file = waiting.pop()
             name = file.relative_to(folder).as_posix()
             if name not in digests and not any(fnmatchcase(name, pattern) for pattern in may_differ):
-                digests[name], imports = _read(file, strict_fingerprint(file))
+                digests[name], imports = _read(file, strict_fingerprint(file), is_built_in=project.name == "fedcore")
                 waiting += modules.files_of(imports)
     except OSError as error:
         raise ValueError(f"cannot read {error.filename}: {error.strerror}") from None
@@ -136,10 +136,11 @@ def _is_test_or_hidden(name: str) -> bool:
 
 
 @lru_cache(maxsize=2**14)
-def _read(file: Path, _fingerprint: object) -> tuple[str, frozenset[str]]:
-    """Return a file's checksum, and the modules that it may import."""
+def _read(file: Path, _fingerprint: object, *, is_built_in: bool) -> tuple[str, frozenset[str]]:
+    """Return a file's checksum, and the modules of the project that it may import. FedCore's own files import none."""
     source = file.read_bytes().replace(b"\r\n", b"\n")
-    return hashlib.sha256(source).hexdigest()[:DIGEST_CHARS], _flower_components(source) if file.suffix == ".toml" else _imports(source)
+    imports = frozenset() if is_built_in else _flower_components(source) if file.suffix == ".toml" else _imports(source)
+    return hashlib.sha256(source).hexdigest()[:DIGEST_CHARS], imports
 
 
 def _flower_components(pyproject: bytes) -> frozenset[str]:

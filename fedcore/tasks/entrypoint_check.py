@@ -9,7 +9,7 @@ import sys
 import tempfile
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedcore._util.process.launcher import Command, Launcher, share_with_later_processes, shareable_libraries
 from fedcore._util.process.log import log_event
@@ -87,7 +87,9 @@ def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
     folder, entrypoint, search_dir = sys.argv[1:]
     context, result_file = Path(folder) / CONTEXT, Path(folder) / RESULT
-    if libraries := shareable_libraries():
+    if (module := entrypoint.partition(":")[0]) in (libraries := shareable_libraries()) and module.startswith("fedcore."):
+        _share(module, result_file)
+    if libraries := [name for name in libraries if not name.startswith("fedcore.")]:
         _stop_at_import(libraries, result_file)
     try:
         create_task = load_entrypoint(entrypoint, Path(search_dir) if search_dir else None)
@@ -110,11 +112,15 @@ def _stop_at_import(libraries: Sequence[str], result_file: Path) -> None:
     def audit(event: str, details: tuple[Any, ...]) -> None:
         spec = specs.get(details[0].partition(".")[0]) if event == "import" else None
         if spec is not None and spec == PathFinder.find_spec(spec.name) and os.environ == environment and os.getpid() == pid:
-            result_file.write_text(_AGAIN, "ascii")
-            share_with_later_processes(spec.name)
-            os._exit(0)
+            _share(spec.name, result_file)
 
     sys.addaudithook(audit)
+
+
+def _share(library: str, result_file: Path) -> NoReturn:
+    result_file.write_text(_AGAIN, "ascii")
+    share_with_later_processes(library)
+    os._exit(0)
 
 
 def _encode(context: Context) -> bytes:

@@ -46,6 +46,7 @@ from fedcore.protocol.messages import (
     UpdateReport,
     UploadReply,
     Welcome,
+    to_struct,
 )
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
@@ -259,7 +260,8 @@ class Session:
     def _submit(self, round_number: int, report: UpdateReport) -> SubmitReply:
         """Report an uploaded update, the result of an evaluation, or the answer to a step of secure aggregation."""
         session = self.id
-        reply = self._call(SubmitReply, "fedcore.submit", round_number, {**report.to_wire(), "next": self._next_request().to_wire()})
+        update = to_struct(report, defaults=False) | {"next": self._next_request().to_wire()}
+        reply = self._call(SubmitReply, "fedcore.submit", round_number, update)
         self._keep_next(session, reply)
         return reply
 

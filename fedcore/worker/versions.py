@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from fedcore._util.files.scratch import copy_into, scratch_copy
 from fedcore._util.process.log import log_event
 from fedcore.aggregation.codecs.quantization import apply_step, saved_bytes
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, WeightsFormatError
@@ -26,12 +27,12 @@ class Versions:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._kept: tuple[Base, bytes] | None = None
+        self._kept: tuple[Base, memoryview] | None = None
 
     def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
         """Return a global model's file, which the caller may modify. Raises like `download` and `Session.download`."""
-        file = self._derive(base) or self.download(base, buffer)
-        self._kept = (base, bytes(file)) if self._session.welcome.steps else None
+        file = self._derive(base, buffer) or self.download(base, buffer)
+        self._kept = (base, scratch_copy(memoryview(file))) if self._session.welcome.steps else None
         self._session.kept_version = None if self._kept is None else base.version
         return file
 
@@ -50,16 +51,18 @@ class Versions:
             log_event("download_damaged", at="warning", version=base.version)
         raise WeightsFormatError(f"global model {base.version} does not match its checksum; check the coordinator's disk and any proxy")
 
-    def _derive(self, base: Base) -> bytearray | None:
+    def _derive(self, base: Base, buffer: bytearray | None) -> bytearray | None:
         """Reconstruct a global model from the cached one and a delta, if possible."""
         if self._kept is None:
             return None
         before, kept = self._kept
         if before.id == base.id:
-            return bytearray(kept)
+            file = buffer if buffer is not None and len(buffer) == len(kept) else bytearray(len(kept))
+            copy_into(memoryview(file), kept)
+            return file
         if base.step is None or before.version + 1 != base.version:
             return None
-        layout = Layout.from_header(kept[: header_size(kept[:PREFIX_BYTES])])
+        layout = Layout.from_header(bytes(kept[: header_size(kept[:PREFIX_BYTES])]))
         if (size := base.bytes - saved_bytes(layout, base.step)) <= 0:  # a strategy's result need not have the same tensors
             return None
         try:
@@ -67,7 +70,7 @@ class Versions:
         except ModelGoneError:
             return None
         with suppress(InvalidHeaderError):
-            file = apply_step(layout, kept, memoryview(step), base.step)
+            file = apply_step(layout, kept, memoryview(step), base.step, buffer)
             if xxhash.xxh3_128_hexdigest(file) == base.id:
                 return file
         log_event("step_unusable", version=base.version)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
 from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.codecs.codec import SealedUpdate
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.request import RequestFile
@@ -152,6 +153,7 @@ class WorkerLoop:
         self._session.leave(ExitStatus(ExitReason.LEFT, "drain overdue"))
 
     def _work(self) -> NoReturn:
+        keep_freed_memory()
         client = self._register()
         while not self._stopping.is_set():
             try:

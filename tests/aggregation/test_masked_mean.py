@@ -79,6 +79,27 @@ def test_small_tensors_have_the_bytes_of_the_plain_mean(files, data, dtype, grou
     assert secure(files, base, updates, groups=groups, **options)[0] == plain(files, base, updates, **options)
 
 
+@pytest.mark.parametrize("compiled", [True, False], ids=["compiled", "numpy"])
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "i4", "i8"])
+@pytest.mark.parametrize("seed", range(4))
+def test_blocks_of_narrow_and_wide_sums_have_the_bytes_of_the_plain_mean(files, monkeypatch, compiled, dtype, seed):
+    """Each block has its own magnitude and spread, so that some fit in 64 bits, some only just, and some do not."""
+    for module in () if compiled else ("encoding", "mean", "ring"):
+        monkeypatch.setattr(f"fedcore.privacy.secure_aggregation.{module}.kernels", None)
+    generator, is_float = np.random.default_rng(seed), dtype[0] == "f"
+    low, high = (np.finfo(dtype).minexp - 9, np.finfo(dtype).maxexp - 1) if is_float else (0, np.iinfo(dtype).bits - 2)
+    tops, spreads = generator.integers(low, high + 1, (60, 1)), generator.integers(0, 45, (60, 1))
+
+    def draw():
+        values = np.ldexp(generator.uniform(-1, 1, (60, 64)), tops - generator.integers(0, spreads + 1, (60, 64)))
+        values[3], values[5, 7], values[-1, 2] = 0, np.inf if is_float else 1, -np.inf if is_float else -1
+        return {"w": values.astype(dtype).ravel()[:-9]}
+
+    options = {"metadata": {"fedcore.roles": '{"w":"statistic"}'}}
+    base, updates = draw(), [(draw(), int(generator.choice([1, 3, 1000]))) for _ in range(3)]
+    assert secure(files, base, updates, **options)[0] == plain(files, base, updates, **options)
+
+
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "i8", "u8"])
 @pytest.mark.parametrize("end", ["min", "max"])
 @pytest.mark.parametrize("encoding", [FixedPointEncoding(), SCALED], ids=["exact", "scaled"])
@@ -101,6 +122,16 @@ def test_a_sum_has_the_bytes_of_the_plain_sum(files):
     scaled, expected = (load(one) for one in (secure(files, base, updates, SCALED, **summed)[0], plain(files, base, updates, **summed)))
     np.testing.assert_array_equal(scaled["counts"], expected["counts"])
     np.testing.assert_allclose(scaled["hessian"], expected["hessian"], atol=1e-8 * np.abs(expected["hessian"]).max())
+
+
+@pytest.mark.parametrize("value", [2**63 - 1, -(2**63), 2**58])
+def test_a_sum_of_int64_that_overflows_is_refused(files, value):
+    base, summed = {"n": np.zeros(2, np.int64)}, {"metadata": {"fedcore.roles": '{"n":"sum"}'}}
+    updates = [({"n": np.array([1, value])}, MOST)] * 32
+    assert SecureCodec(SCALED).size(files.base(base, **summed).layout) == 2 * 12
+    assert load(secure(files, base, [updates[0], (base, 1), (base, 1)], **summed)[0])["n"].tolist() == [1, value]
+    with pytest.raises(InvalidResultError, match="overflows int64"):
+        secure(files, base, updates, **summed)
 
 
 @pytest.mark.parametrize(("width", "groups", "error"), [(32, 1, 1e-4), (40, 1, 1e-6), (40, 2, 1e-6), (64, 1, 1e-7)])

@@ -49,6 +49,8 @@ class Masked:
         self.bottle.begin(kinds=KINDS)
         self.faulty = set()
         """Members that sign encrypted shares that nobody can decrypt."""
+        self.opening_early = ()
+        """Members that reveal their shares along with their signatures if they may."""
         self.sums = {}
         """Masked updates by the step of the coordinator that has them."""
 
@@ -90,12 +92,13 @@ class Masked:
                 except InvalidSharesError as error:
                     self.answer(index, SumAnswer(complaints={sender: hash_share(encrypted_shares[sender]) for sender in error.senders}))
                 else:
-                    masked_for = SumAnswer(cohort=order.cohort.digest, exponents=exponents)
+                    masked_for = SumAnswer(cohort=member.cohort.digest, exponents=exponents)
                     assert self.bottle.submit(index, task.round, attempt=attempt, sum=masked_for).result == "accepted"
             case SumStep.UPLOAD:
                 self.answer(index, SumAnswer(unable=True), attempt)
             case SumStep.AGREE:
-                self.answer(index, SumAnswer(signature=member.agree(order.counted)), attempt)
+                shares = member.open_complete(order.counted, order.encrypted_shares) if index in self.opening_early else None
+                self.answer(index, SumAnswer(signature=member.agree(order.counted), shares=shares), attempt)
             case SumStep.OPEN:
                 self.answer(index, SumAnswer(shares=member.open(order.counted, order.signatures, order.encrypted_shares)), attempt)
         return order.step
@@ -127,6 +130,20 @@ def finish(job, indexes):
     while job.bottle.engine.version == 0:
         done = [job.work(index) for index in indexes]
         assert any(done)
+
+
+@pytest.mark.parametrize(("early", "lost", "asked_to_open"), [(range(5), (), 0), (range(2), (), 2), (range(5), (4,), 4)])
+def test_a_complete_sum_needs_no_separate_step_to_open_it(job, early, lost, asked_to_open):
+    job.opening_early, counted = early, [index for index in range(5) if index not in lost]
+    job.work_until(SumStep.UPLOAD, range(5))
+    for index in range(5):
+        job.work(index, updates=index not in lost)
+    steps = []
+    while job.bottle.engine.version == 0:
+        steps += [job.work(index) for index in counted if job.bottle.engine.version == 0]
+        assert any(steps[-len(counted) :])
+    job.assert_opened(counted)
+    assert steps.count(SumStep.OPEN) == asked_to_open
 
 
 def test_round_ends_with_the_sum_of_all_updates(job):
@@ -238,10 +255,10 @@ def test_worker_that_cannot_mask_is_refused(bottle):
     assert "secure aggregation" in refused.message
 
 
-@pytest.mark.parametrize(("version", "older"), [(1, "worker"), (3, "coordinator")])
+@pytest.mark.parametrize(("version", "older"), [(1, "worker"), (4, "coordinator")])
 def test_a_worker_with_another_format_is_refused_at_its_first_registration(job, version, older):
     refused = job.bottle.register(0, attempt=2, samples=0, eval_samples=0, sum_format=version)
-    assert refused.message == f"this worker has version {version} of secure aggregation, and the coordinator version 2; upgrade the {older}"
+    assert refused.message == f"this worker has version {version} of secure aggregation, and the coordinator version 3; upgrade the {older}"
 
 
 def test_a_member_that_sends_invalid_shares_is_left_out(job):

@@ -245,7 +245,7 @@ class FuzzingCoordinator:
         for _ in range(1 + self._does("split the members")):
             counted = uploaded if self.random.random() < 0.5 else self._without_one(uploaded)
             counted = self.random.sample(counted, self.random.randint(0, len(counted))) if self._does("split the members") else counted
-            agreed = self._ask(members, lambda _, counted=counted: step("agree", counted=counted))
+            agreed = self._ask(members, lambda to, c=counted: step("agree", counted=c, encrypted_shares=encrypted_shares[to]))
             signatures = {str(index): answer["signature"] for index, answer in agreed.items() if "signature" in answer}
             self._ask(
                 members, lambda to, c=counted, s=signatures: step("open", counted=c, signatures=s, encrypted_shares=encrypted_shares[to])
@@ -275,6 +275,7 @@ def fast_folder():
     with (
         tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
         patch.object(os, "fsync", lambda _descriptor: None),
+        patch.object(os, "fdatasync", lambda _descriptor: None, create=True),
         patch.object(roster, "read_roster", _read_roster),
     ):
         yield Path(folder)

@@ -12,7 +12,7 @@ import pytest
 import xgboost
 
 from bench import boosting as bench
-from fedcore.models.boosting import Boosting, BoostingTask, bins, to_xgboost, trees
+from fedcore.models.boosting import Boosting, BoostingTask, bins, splits, to_xgboost, trees
 from fedcore.models.boosting import rows as boosted_rows
 from fedcore.models.categories import decode_categories, encode_categories, table_shape
 from fedcore.protocol.auth.keys import public_text
@@ -129,7 +129,7 @@ def test_neither_the_compiled_loops_nor_what_a_site_remembers_change_the_model(s
 
     tables, given = random_job(seed)
     model = grow([BoostingTask(Context(0, 1, 0, given), table) for table in tables], given).files
-    for module in boosted_rows, trees:
+    for module in boosted_rows, splits, trees:
         monkeypatch.setattr(module, "kernels", None)
     assert grow([Forgetful(Context(0, 1, 0, given), table) for table in tables], given).files == model
 
@@ -181,9 +181,9 @@ def test_without_anything_to_learn_the_model_predicts_the_mean(table):
 
 
 def edges_of(values, max_bins):
-    keys, grid = bins.to_keys(np.float32(values)), bins.new_grid()
+    values, grid = np.float32(values), bins.new_grid()
     for step in range(len(bins.STEPS)):
-        grid = bins.refine(grid, bins.count_parts(keys, grid["open"], step), step, max_bins)
+        grid = bins.refine(grid, bins.count_parts(values, grid["open"], step), step, max_bins)
         assert len(grid["open"]) <= 2 * max_bins
     return bins.choose_edges(grid, max_bins)
 

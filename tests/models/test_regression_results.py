@@ -8,6 +8,7 @@ import numpy as np
 import polars as pl
 import pytest
 from lifelines.utils import concordance_index
+from polars.testing import assert_frame_equal
 from sklearn.metrics import brier_score_loss, log_loss, roc_auc_score
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -243,9 +244,23 @@ def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_pa
 
 
 @pytest.mark.parametrize("has_policy", [False, True])
-def test_the_size_of_the_blocks_of_rows_changes_only_the_rounding(has_policy, monkeypatch, tmp_path):
-    whole = fit(folder=tmp_path if has_policy else None, **LOGISTIC).weights
-    monkeypatch.setattr("fedcore.models.regression.site_model.BLOCK_ROWS", 7)
-    in_blocks = fit(folder=tmp_path if has_policy else None, **LOGISTIC).weights
+@pytest.mark.parametrize(
+    "job",
+    [
+        LOGISTIC | {"standardErrors": "clustered", "heterogeneity": "true"},
+        {"model": "linear", "formula": "days ~ x * ward", "standardErrors": "robust"},
+        {"model": "poisson", "formula": "sick ~ x + ward"},
+        COX | {"standardErrors": "clustered"},
+        {"model": "cox", "formula": "Surv(I((days > 100) + 1), sick) ~ x + strata(sex)"},
+    ],
+    ids=["logistic", "linear", "poisson", "cox", "cox-with-many-ties"],
+)
+def test_the_size_of_the_blocks_of_rows_changes_only_the_rounding(job, has_policy, monkeypatch, tmp_path):
+    whole = fit(folder=tmp_path if has_policy else None, person="id", **job)
+    monkeypatch.setattr("fedcore.models.regression.blocks.BLOCK_ROWS", 7)
+    in_blocks = fit(folder=tmp_path if has_policy else None, person="id", **job)
     for name in "coefficients", "covariance":
-        np.testing.assert_allclose(in_blocks[name], whole[name], rtol=0, atol=1e-12)
+        np.testing.assert_allclose(in_blocks.weights[name], whole.weights[name], rtol=1e-12, atol=1e-12 * np.abs(whole.weights[name]).max())
+    assert in_blocks.files.keys() == whole.files.keys()
+    for name in {"heterogeneity.csv", "proportional_hazards.csv"} & whole.files.keys():
+        assert_frame_equal(pl.read_csv(in_blocks.files[name]), pl.read_csv(whole.files[name]), rel_tol=1e-8)

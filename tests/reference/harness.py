@@ -164,7 +164,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 class InlineStrategy:
     """Stands in for `StrategyProcess`. The messages are the real ones."""
 
-    def __init__(self, _entrypoint, _path):
+    def __init__(self, _entrypoint, _path, _descriptor):
         pass
 
     def call(self, order, files):
@@ -584,7 +584,8 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch("fedcore.coordinator.object_storage.bucket.open_store", return_value=MemoryStore()))
         stack.enter_context(patch("fedcore.sites.gate.gate.read_approved_files", return_value=ApprovedFiles()))  # the whole repository
         stack.enter_context(patch.object(time, "monotonic", loop.time))
-        stack.enter_context(patch.object(os, "fsync", lambda _descriptor: None))
+        for name in ("fsync", "fdatasync"):
+            stack.enter_context(patch.object(os, name, lambda _descriptor: None, create=True))
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))
         stack.enter_context(patch.object(SimulatedClients, "train", _train_afresh))
         stack.enter_context(patch.object(BaselineTrainer, "compare", _compare_unrecorded))

@@ -11,8 +11,8 @@ from tests.support.mutations import report, run_mutated
 MUTATIONS = {
     "evaluate changes the weights that train receives": (
         "client/task_runner.py",
-        "self._evaluate(file.copy().tensors()",
-        "self._evaluate(file.tensors()",
+        "file.use_copy(evaluate)",
+        "evaluate(file.tensors())",
     ),
     "tensors arrive in the order of the file": (
         "aggregation/tensors/weights_file.py",

@@ -16,6 +16,12 @@ def test_job_equals_the_reference(seed):
     check_seed(seed)
 
 
+@pytest.mark.parametrize("seed", SHORT_RUN[::4])
+def test_job_equals_the_reference_with_all_large_buffers_on_disk(seed, monkeypatch):
+    monkeypatch.setattr("fedcore._util.files.scratch.MAX_IN_MEMORY_BYTES", 0)
+    check_seed(seed)
+
+
 @pytest.mark.parametrize("scenario", REGRESSIONS, ids=lambda scenario: scenario.seed)
 def test_job_that_once_differed_equals_the_reference(scenario):
     check(scenario)

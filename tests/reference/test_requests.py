@@ -50,7 +50,7 @@ def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
 
 
 def test_a_secure_round_takes_one_request_for_each_step():
-    assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 4, "upload_part": 1})
+    assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 3, "upload_part": 1})
 
 
 def test_a_larger_model_is_downloaded():

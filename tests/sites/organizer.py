@@ -11,7 +11,7 @@ from fedcore.aggregation.tensors.request import REQUEST
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.cohort import SUM_FORMAT
-from fedcore.protocol.messages import REPORT_HEADER, UploadReply
+from fedcore.protocol.messages import REPORT_HEADER, UpdateReport, UploadReply
 from fedcore.tasks import DeclinedError, Evaluated, Trained, client_method
 from fedcore.worker import worker
 from fedcore.worker.readiness import ReadinessFile
@@ -119,7 +119,7 @@ class Organizer:
             case "next_task":
                 raise Killed
             case "submit":
-                self._reports.append(params[2])
+                self._reports.append(UpdateReport.model_validate(params[2]).to_wire() | params[2])  # Adds the defaults, and hides nothing.
             case "heartbeat":
                 self.progress.append(params[2])
                 return {"superseded": True, "deadline_seconds": 0}

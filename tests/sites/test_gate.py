@@ -323,7 +323,7 @@ def test_so_do_the_intervals_of_a_comparison(lead, step, sent):
     lead.reveal, lead.welcome["baselines"] = {"metrics": ["roc_auc"], "comparison": True, "roundSamplesTo": step}, True
     baseline = {"start": lead.order("finish", 0)["base"], "rounds": 1, "epochs": 1}
     _, alone = lead.ask(lead.order("finish", 1, baseline=baseline))[0]["scores"]
-    assert list(alone["intervals"]) == list(alone["differences"]) == sent
+    assert list(alone.get("intervals", {})) == list(alone.get("differences", {})) == sent
 
 
 @pytest.mark.parametrize("people", [40, 39])

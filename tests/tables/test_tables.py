@@ -251,3 +251,26 @@ def test_a_worker_finds_its_table_and_nothing_outside_of_its_folder(tmp_path):
     for arguments in (None, None), ("site-1.csv", None, None), ("site-2.csv",), ("site-1.csv", data / "site-1.csv"):
         with pytest.raises(TaskSetupError, match="the worker"):
             find(*arguments)
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_only_the_columns_in_use_are_read(tmp_path, suffix):
+    table = pl.DataFrame({"code": ["01", "02"], "b c": [1.5, None], "d": [3, 4], "ab": ["x", "y"]})
+    getattr(table, f"write_{suffix}")(path := tmp_path / f"table.{suffix}")
+    assert read_table(path, usecols=["d", "absent", "b c"]).to_dict(as_series=False) == {"b c": [1.5, None], "d": [3, 4]}
+    assert read_table(path, usecols=["ab"], text=["code"]).columns == ["ab"]
+
+
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_columns_can_be_narrowed_after_their_codes_for_missing_values_are_found(tmp_path, suffix):
+    table = pl.DataFrame({"a": [0.1, -99.9], "b": [0.1, 2.0], "count": [2**24 + 1, 0]})
+    getattr(table, f"write_{suffix}")(path := tmp_path / f"table.{suffix}")
+    found = read_table(path, float32=["a", "count"], missing=["-99.9"])
+    assert found.to_dict(as_series=False) == {"a": [0.10000000149011612, None], "b": [0.1, 2.0], "count": [2**24 + 1, 0]}
+
+
+def test_columns_that_are_not_in_use_still_show_what_a_point_means(tmp_path):
+    (path := tmp_path / "table.csv").write_text('weight,dose\n"61,5",1.250\n"70,2",2.500\n')
+    with pytest.raises(TableError) as refused:
+        read_table(path, usecols=["dose"])
+    assert "column 2 has a mark that may separate decimals or thousands" in refused.value.message

@@ -29,7 +29,7 @@ def test_a_coordinator_with_an_older_format_is_refused(server, start):
     server.transport = {"encoding": {"width": 40, "exponent": -14, "max_change": 16.0}, "masking": {"minimum_cohort": 3, "colluding": 1}}
     ended = start(server.url).end()
     assert ended.exit_code == 2
-    assert ended.message == "the coordinator has version 1 of secure aggregation, and this worker version 2; upgrade the coordinator"
+    assert ended.message == "the coordinator has version 1 of secure aggregation, and this worker version 3; upgrade the coordinator"
 
 
 @pytest.mark.parametrize(("sites", "options", "members"), [(4, {}, "all"), (5, {}, "quorum"), (5, {"members": "all"}, "all")])
@@ -89,4 +89,4 @@ def test_a_site_remembers_the_sums_of_other_runs_with_the_same_terms(server, sta
     server.add_tasks(server.train(1))
     server.stop_worker()
     assert start(server.url, secure_aggregation=True, site_dir=tmp_path).end().exit_code == 0
-    assert server.params_of("fedcore.submit")[0][2]["sum"]["members"] == members
+    assert server.params_of("fedcore.submit")[0][2]["sum"].get("members", []) == members

@@ -88,7 +88,7 @@ def test_evaluate_task_submits_metrics_without_an_upload(server, start):
     run = start(server.url, "Evaluating")
     server.wait_for(lambda: server.params_of("fedcore.submit"))
     _, number, report = server.params_of("fedcore.submit")[0]
-    assert (number, report["metrics"], report["upload"]) == (3, {"accuracy": 0.0}, "")
+    assert (number, report["metrics"], "upload" in report) == (3, {"accuracy": 0.0}, False)
     assert not server.params_of("PUT")
     server.stop_worker()
     run.end()
@@ -104,7 +104,7 @@ def test_finish_gets_the_model_once_though_the_coordinator_asks_again(server, st
     server.wait_for(lambda: len(server.params_of("fedcore.submit")) == 2)
     assert toy().FINISHED == [[0.0] * 4]
     for _, number, report in server.params_of("fedcore.submit"):
-        assert (number, report["base"], report["upload"], report["declined"]) == (3, server.base_id, "", "")
+        assert (number, report["base"], report.keys() & {"upload", "declined"}) == (3, server.base_id, set())
     server.stop_worker()
     run.end()
 

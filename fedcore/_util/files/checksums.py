@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import xxhash
 
+from fedcore._util.files.scratch import in_pieces
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
@@ -20,6 +22,14 @@ def checksum_file(path: Path) -> str:
     with path.open("rb") as file:
         while piece := file.read(2**18):
             digest.update(piece)
+    return digest.hexdigest()
+
+
+def checksum_buffer(buffer: memoryview) -> str:
+    """Return the XXH3 of bytes that may be mapped from a file, 128 bits in hex."""
+    digest = xxhash.xxh3_128()
+    for piece in in_pieces(buffer):
+        digest.update(piece)
     return digest.hexdigest()
 
 

@@ -9,6 +9,7 @@ import shutil
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -42,13 +43,14 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def write_atomically(path: Path, content: str | bytes | memoryview | list[bytes | memoryview], mode: int = 0o644) -> None:
-    """Replace a file atomically, so that readers see either the old or the new content. A list is written part by part."""
+def write_atomically(path: Path, content: str | bytes | memoryview | Iterable[bytes | memoryview], mode: int = 0o644) -> None:
+    """Replace a file atomically, so that readers see either the old or the new content. Parts are written one by one."""
     part = path.with_name(f".{path.name}.part")
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            file.writelines([content.encode()] if isinstance(content, str) else content if isinstance(content, list) else [content])
+            content = content.encode() if isinstance(content, str) else content
+            file.writelines([content] if isinstance(content, bytes | bytearray | memoryview) else content)
             file.flush()
             sync_file(file.fileno())
     except OSError:

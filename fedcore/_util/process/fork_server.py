@@ -26,10 +26,16 @@ from fedcore._util.process.launcher import PRELOAD, importing
 if TYPE_CHECKING:
     from fedcore._util.process.launcher import Command
 
-SIGNALS = {"torch": signal.SIGUSR1, "torchvision": signal.SIGUSR2}
+SIGNALS = {
+    "torch": signal.SIGUSR1,
+    "torchvision": signal.SIGUSR2,
+    "fedcore.models.regression": signal.SIGURG,
+    "fedcore.models.boosting": signal.SIGIO,
+}
 """Libraries that the server imports on a signal. Whether a task needs them is known only after the server has started."""
-_MODULES: dict[int, tuple[str, ...]] = {SIGNALS["torch"]: ("torch", "torch._dynamo"), SIGNALS["torchvision"]: ("torchvision",)}
-"""PyTorch imports its second module for the first optimizer."""
+_TABLES = ("polars", "fedcore.tables.columns", "fedcore.tables.delimited", "fedcore.strategy.check")
+_COMPANIONS = {"torch": ("torch._dynamo",), "fedcore.models.regression": _TABLES, "fedcore.models.boosting": _TABLES}
+"""What the processes would import later. PyTorch does so for the first optimizer."""
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an import may query it."""
 _failed: list[str] = []
@@ -37,7 +43,8 @@ _failed: list[str] = []
 
 def shareable() -> list[str]:
     """Return the libraries that the server could still import."""
-    return [] if any(Path(device).exists() for device in GPU_DEVICES) else [name for name in SIGNALS if name not in sys.modules]
+    has_gpu = any(Path(device).exists() for device in GPU_DEVICES)
+    return [name for name in SIGNALS if name not in sys.modules and not (has_gpu and name.startswith("torch"))]
 
 
 def run(command: Command, path: list[str], own: set[str]) -> None:
@@ -103,6 +110,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 atexit.register(os._exit, 0)
 # multiprocessing runs the launcher's main module again in each fork, and runpy warns if that module is among the preloaded ones.
 warnings.filterwarnings("ignore", r".* found in sys\.modules after import of package", RuntimeWarning, "runpy")
-for _number in SIGNALS.values():
-    signal.signal(_number, lambda number, _: _preload(*_MODULES[number]))
+_LIBRARIES: dict[int, tuple[str, ...]] = {number: (name, *_COMPANIONS.get(name, ())) for name, number in SIGNALS.items()}
+for _number in _LIBRARIES:
+    signal.signal(_number, lambda number, _: _preload(*_LIBRARIES[number]))
 _preload(*os.environ.pop(PRELOAD, "").split())

@@ -17,10 +17,12 @@ Karimireddy, Rebjock, Stich and Jaggi, Error Feedback Fixes SignSGD and other Gr
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.files.scratch import ScratchBuffer, note_read
 from fedcore.aggregation.codecs.codec import Codec
 from fedcore.aggregation.tensors.dtypes import DTYPES, dtype_of, view_values
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
@@ -135,22 +137,29 @@ class Quantization(Codec):
 
     def encode(self, update: Update) -> memoryview:
         """Return the quantized delta, and leave its residuals in ``update.state``: a float32 array of shape (values,) for each tensor."""
-        layout, body = update.base.layout, bytearray()
-        for piece in _pieces(layout, self._kind):
+        layout, pieces = update.base.layout, list(_pieces(update.base.layout, self._kind))
+        body = ScratchBuffer(sum(piece.size(self._kind) for piece in pieces))
+        residuals = ScratchBuffer(sum(4 * piece.count for piece in pieces if piece.packed))
+        sizes: dict[str, int] = {}
+        for piece in pieces:
             old, new = piece.view(layout, update.base.body), piece.view(layout, update.weights.body)
             if not piece.packed:
-                body += new.tobytes()
+                body.write(new.tobytes())
                 continue
-            tensor = layout.tensors[piece.index]
-            if (key := f"residual/{tensor.name}") not in update.state:
-                update.state[key] = np.zeros(tensor.values, np.float32)
-            residual = update.state[key][piece.start : piece.start + piece.count]
+            key = f"residual/{layout.tensors[piece.index].name}"
+            sizes[key] = piece.start + piece.count
+            residual = update.state[key][piece.start : sizes[key]] if key in update.state else np.zeros(1, np.float32)
+            note_read(residual, residual.nbytes)
             with np.errstate(all="ignore"):  # the coordinator rejects what is not finite
                 wanted = piece.dtype.subtract(new, old) + residual
                 sent = _round(wanted, self._kind)
-                residual[:] = wanted - piece.dtype.subtract(_move(old, memoryview(sent), piece, self._kind), old)
-            body += sent
-        return memoryview(body)
+                moved = piece.dtype.subtract(_move(old, memoryview(sent), piece, self._kind), old)
+                np.frombuffer(residuals.next_piece(4 * piece.count), np.float32)[:] = wanted - moved
+            body.write(sent)
+        update.state.update(
+            zip(sizes, np.split(np.frombuffer(residuals.finish(), np.float32), list(accumulate(sizes.values()))), strict=False)
+        )
+        return body.finish()
 
     def size(self, layout: Layout) -> int:
         """Return the length in bytes of an encoded update."""
@@ -256,22 +265,30 @@ class StepRounder:
         return self._version.finish()
 
 
-def apply_step(before: Layout, base: bytes, step: memoryview, kind: Compression) -> bytearray:
+def apply_step(before: Layout, base: memoryview, step: memoryview, kind: Compression, spare: bytearray | None = None) -> bytearray:
     """Return the next global model's file, given the previous file ``base`` with the layout ``before``, and the delta.
+
+    It is written to ``spare`` if that has the right size.
 
     Raises
     ------
     InvalidHeaderError
         The delta's header is damaged, or does not fit the previous file.
     """
-    file = bytearray(step[: header_size(step)])
-    layout, step = Layout.from_header(file), step[len(file) :]
+    header = bytes(step[: header_size(step)])
+    layout, step = Layout.from_header(header), step[len(header) :]
     if _trained_tensors(layout) != _trained_tensors(before) or step.nbytes != packed_size(layout, kind):
         raise InvalidHeaderError("the delta does not fit the previous global model")
+    file = spare if spare is not None and len(spare) == layout.file_bytes else bytearray(layout.file_bytes)
+    file[: len(header)] = header
     for piece in _pieces(layout, kind):
-        sent, step = step[: piece.size(kind)], step[piece.size(kind) :]
+        sent, step, new = step[: piece.size(kind)], step[piece.size(kind) :], piece.view(layout, memoryview(file))
         with np.errstate(all="ignore"):
-            file += _move(piece.find_in(before, layout).view(before, memoryview(base)), sent, piece, kind).data if piece.packed else sent
+            new[:] = (
+                _move(piece.find_in(before, layout).view(before, base), sent, piece, kind)
+                if piece.packed
+                else np.frombuffer(sent, new.dtype)
+            )
     return file
 
 

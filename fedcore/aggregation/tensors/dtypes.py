@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import ml_dtypes
 import numpy as np
 
+from fedcore._util.files.scratch import note_read
 from fedcore.aggregation.tensors.errors import UnsupportedTensorError
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.safetensors_header import NUMPY_DTYPES
@@ -117,7 +118,7 @@ class Dtype:
         if self.code == "F32" and kernels is not None:
             kernels.exponents(raw, first, own)
             return own
-        starts = np.r_[0, np.arange(first, raw.size, BLOCK_VALUES)]
+        starts = np.maximum(np.arange(-offset, raw.size, BLOCK_VALUES), 0)
         magnitudes, one = self.magnitudes(raw), raw.dtype.type(1)
         maximum = np.maximum.reduceat(magnitudes, starts)
         if self.kind is DtypeKind.FLOAT:
@@ -190,6 +191,7 @@ def view_values(layout: Layout, file: memoryview, tensor: Tensor, start: int, co
     The result holds the values' bits as unsigned integers of shape (count,).
     """
     dtype, offset = dtype_of(tensor), layout.header_bytes + layout.tensors[layout.indices[tensor.name]].offset
+    note_read(file, count * dtype.size)
     return np.frombuffer(file, dtype.unsigned, count, offset + start * dtype.size)
 
 

@@ -200,6 +200,15 @@ WIDEST void fedcore_add_words40(uint64_t *restrict words, const char *restrict p
         add_word40(words, packed, i, subtract);
 }
 
+WIDEST void fedcore_add_words32(uint64_t *restrict words, const char *restrict packed, int64_t count, int64_t subtract)
+{
+    for (int64_t i = 0; i < count; i++) {
+        uint32_t word;
+        memcpy(&word, packed + 4 * i, sizeof word);
+        words[i] += subtract ? -(uint64_t)word : word;
+    }
+}
+
 /* Every element except the last is written as 8 bytes, and the next one overwrites the excess. */
 void fedcore_pack_words40(const uint64_t *restrict words, char *restrict packed, int64_t count)
 {
@@ -222,42 +231,162 @@ WIDEST int64_t fedcore_terms_f32(uint64_t *restrict words, const char *before, c
     return fitting == count;
 }
 
-/* Boosted trees (models/boosting). The callers have validated the nodes, so that every index is in range and every path ends.
+/* Exact elements consist of `digits` words of 32 bits, the least significant first.
  *
- * Move each row from the node in `at` to its leaf. `features` has one column after the other. */
-void fedcore_descend(int32_t *restrict at, const float *restrict features, int64_t rows, const int32_t *left, const int32_t *feature,
-                     const float *threshold, const uint8_t *default_left, const uint8_t *by_category, const uint8_t *subset,
-                     int64_t subset_bytes)
+ * Set words to weight * value, in units of the smallest positive value, without propagating carries. The values are floats of `size` bytes.
+ * Infinity and NaN become `constant` in the last digit. */
+void fedcore_exact_terms(int64_t *restrict words, const char *restrict values, int64_t count, int64_t size, int64_t mantissa_bits,
+                         int64_t weight, int64_t digits, int64_t constant)
 {
-    for (int64_t row = 0; row < rows; row++) {
-        int32_t node = at[row];
-        while (left[node]) {
-            float value = features[feature[node] * rows + row];
-            int right = value >= threshold[node];
-            if (value != value)
-                right = !default_left[node];
-            else if (by_category[node])
-                right = value >= 0 && value < 8 * subset_bytes && subset[node * subset_bytes + ((int)value >> 3)] >> ((int)value & 7) & 1;
-            node = left[node] + right;
+    const uint64_t sign = (uint64_t)1 << (8 * size - 1), infinity = sign - ((uint64_t)1 << mantissa_bits);
+    memset(words, 0, (size_t)(count * digits) * sizeof *words);
+    for (int64_t i = 0; i < count; i++, words += digits) {
+        uint64_t bits = 0;
+        if (size == 2)
+            memcpy(&bits, values + 2 * i, 2);
+        else if (size == 4)
+            memcpy(&bits, values + 4 * i, 4);
+        else
+            memcpy(&bits, values + 8 * i, 8);
+        uint64_t magnitude = bits & (sign - 1), exponent = magnitude >> mantissa_bits, shift = exponent - (exponent > 0);
+        if (magnitude >= infinity) {
+            words[digits - 1] = constant;
+            continue;
         }
-        at[row] = node;
+        magnitude -= shift << mantissa_bits; /* leaves the implicit bit of a normal number */
+        int64_t factor = weight * (1 - 2 * (int64_t)(bits >> (8 * size - 1))), *own = words + (shift >> 5);
+        uint64_t rest = magnitude >> (32 - (shift & 31));
+        own[0] = (int64_t)(uint32_t)(magnitude << (shift & 31)) * factor;
+        own[1] = (int64_t)(uint32_t)rest * factor;
+        own[2] = (int64_t)(rest >> 32) * factor;
+    }
+}
+
+static INLINE void carry(const int64_t *restrict words, char *restrict packed, int64_t count, int64_t digits)
+{
+    for (int64_t start = 0; start < count; start += digits) {
+        int64_t sum = 0;
+#pragma GCC unroll 10
+        for (int64_t i = 0; i < digits; i++) {
+            sum = (sum >> 32) + words[start + i];
+            memcpy(packed + 4 * (start + i), &sum, 4);
+        }
+    }
+}
+
+enum { F32_DIGITS = 10, SUM_DIGITS = 3 }; /* the common cases, for which the loop is unrolled */
+
+/* Propagate the carries of exact elements, and write 4 bytes for each digit. */
+void fedcore_pack_digits(const int64_t *restrict words, char *restrict packed, int64_t count, int64_t digits)
+{
+    if (digits == F32_DIGITS)
+        carry(words, packed, count, F32_DIGITS);
+    else if (digits == SUM_DIGITS)
+        carry(words, packed, count, SUM_DIGITS);
+    else
+        carry(words, packed, count, digits);
+}
+
+/* Express each block of exact elements as integers of 62 bits times 2**shifts[block], with a shift of at most `max_shift`. Write the numbers
+ * of the blocks for which that is impossible, or that have an element beyond `max_bits`, to left; return how many there are. */
+int64_t fedcore_narrow(const int64_t *restrict words, int64_t count, int64_t digits, int64_t max_shift, int64_t max_bits,
+                       int64_t *restrict integers, int64_t *restrict shifts, int32_t *restrict left)
+{
+    int64_t refused = 0;
+    for (int64_t block = 0, start = 0; start < count; block++, start += BLOCK) {
+        int64_t n = smaller(count - start, BLOCK), low = smaller(max_shift, 32 * (digits - 2)), high = 0;
+        uint32_t elements[BLOCK * digits];
+        fedcore_pack_digits(words + start * digits, (char *)elements, n * digits, digits);
+        for (int64_t digit = 0; digit < digits; digit++) {
+            uint32_t set = 0, significant = 0;
+            for (const uint32_t *own = elements; own < elements + n * digits; own += digits) {
+                set |= own[digit];
+                significant |= own[digit] ^ (uint32_t)((int32_t)own[digits - 1] >> 31);
+            }
+            low = set ? smaller(low, 32 * digit + __builtin_ctz(set)) : low;
+            high = significant ? 32 * digit + 32 - __builtin_clz(significant) : high;
+        }
+        if (high > max_bits || high - low > 61) {
+            left[refused++] = (int32_t)block;
+            continue;
+        }
+        int64_t first = low >> 5, bits = low & 31, third = smaller(first + 2, digits - 1);
+        for (int64_t i = 0; i < n; i++) {
+            const uint32_t *own = elements + i * digits;
+            uint64_t word = own[first] | (uint64_t)own[first + 1] << 32;
+            integers[start + i] = (int64_t)(word >> bits | (uint64_t)own[third] << 32 << (31 - bits) << 1);
+        }
+        shifts[block] = low;
+    }
+    return refused;
+}
+
+/* Boosted trees (models/boosting).
+ *
+ * Divide a node's rows by their values in a column: those that go left fill `sides` from its start, and the others from its end. Return how
+ * many go left. */
+int64_t fedcore_split_rows(const int32_t *restrict rows, int64_t count, const float *restrict values, float threshold, int64_t missing_right,
+                           int32_t *restrict sides)
+{
+    int64_t gone = 0;
+    for (int64_t i = 0; i < count; i++) {
+        __builtin_prefetch(values + rows[smaller(i + 48, count - 1)]);
+        float value = values[rows[i]];
+        sides[i - gone] = sides[count - 1 - gone] = rows[i];
+        gone += (value >= threshold) | ((value != value) & missing_right);
+    }
+    return count - gone;
+}
+
+/* Write to every `stride`-th bin how many of the `count` ascending edges a value has reached, or count + 1 for NaN. `edges` is padded with NaN
+ * to `size` entries, a power of two. */
+WIDEST void fedcore_find_bins(uint16_t *restrict bins, int64_t stride, const float *restrict values, int64_t rows,
+                              const float *restrict edges, int32_t count, int32_t size)
+{
+    for (int64_t start = 0; start < rows; start += BLOCK) { /* many searches at once, since each step waits for the previous one */
+        int32_t found[BLOCK] = {0};
+        int64_t n = smaller(rows - start, BLOCK);
+        for (int32_t step = size / 2; step; step /= 2)
+            for (int64_t i = 0; i < n; i++)
+                found[i] += step & -(values[start + i] >= edges[found[i] + step - 1]);
+        for (int64_t i = 0; i < n; i++)
+            bins[(start + i) * stride] = (uint16_t)(values[start + i] != values[start + i] ? count + 1 : found[i]);
     }
 }
 
 typedef uint64_t Pair __attribute__((vector_size(16), aligned(8), may_alias));
 
 /* Add the gradient and Hessian of the given rows to their bins. `bins` has one row after the other; `firsts` is where each feature begins. */
-void fedcore_add_histogram(Pair *restrict sums, const int64_t *restrict members, int64_t count, const Pair *restrict derivatives,
+void fedcore_add_histogram(Pair *restrict sums, const int32_t *restrict members, int64_t count, const Pair *restrict derivatives,
                            const uint16_t *restrict bins, const int64_t *restrict firsts, int64_t features)
 {
     for (int64_t i = 0; i < count; i++) {
-        int64_t ahead = members[smaller(i + 12, count - 1)];
+        int64_t ahead = members[smaller(i + 24, count - 1)];
         __builtin_prefetch(bins + ahead * features);
         __builtin_prefetch(bins + ahead * features + features - 1);
         __builtin_prefetch(derivatives + ahead);
-        const uint16_t *own = bins + members[i] * features;
+        const uint16_t *own = bins + (int64_t)members[i] * features;
         Pair pair = derivatives[members[i]];
+#pragma GCC unroll 4
         for (int64_t column = 0; column < features; column++)
             sums[firsts[column] + own[column]] += pair;
+    }
+}
+
+static INLINE double score(Pair sums, const double *limits)
+{
+    double gradient = (double)(int64_t)sums[0] * limits[0], hessian = (double)(int64_t)sums[1] * limits[1];
+    return (int64_t)sums[1] > 0 && hessian >= limits[3] ? gradient / (hessian + limits[2]) * gradient : -__builtin_inf();
+}
+
+/* Write the sum of the scores of both children for each candidate split (splits.py). `below` has the running sums of the bins. `limits` has
+ * the units of gradient and Hessian, the penalty, and the smallest Hessian. */
+void fedcore_score_splits(double *restrict scores, const Pair *restrict below, const Pair *restrict total, const int64_t *restrict candidates,
+                          int64_t count, const double *restrict limits)
+{
+    const int64_t *starts = candidates, *stops = starts + count, *missing = stops + count;
+    for (int64_t i = 0; i < count; i++) {
+        Pair right = below[stops[i]] - below[starts[i]] + below[missing[i] + 1] - below[missing[i]];
+        scores[i] = score(*total - right, limits) + score(right, limits);
     }
 }

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from numpy.typing import NDArray
 
 
@@ -37,21 +35,25 @@ class Kernels:
 
     def __init__(self, path: Path) -> None:
         library = ctypes.CDLL(str(path))
-        self._add, self._mean, self._exponents = (library[f"fedcore_{name}_f32"] for name in ("add", "mean", "exponents"))
-        self._add.argtypes = [*[_ADDRESS] * 6, _COUNT, _DOUBLE, _ADDRESS]
-        self._mean.argtypes = [*[_ADDRESS] * 3, _COUNT, _DOUBLE]
-        self._exponents.argtypes = [_ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS]
-        self._add.restype = _COUNT
-        self._mean.restype = self._exponents.restype = None
-        self._add_elements, self._pack, self._terms = library.fedcore_add_words40, library.fedcore_pack_words40, library.fedcore_terms_f32
-        self._add_elements.argtypes = [_ADDRESS, _ADDRESS, _COUNT, _COUNT]
-        self._pack.argtypes = [_ADDRESS, _ADDRESS, _COUNT]
-        self._terms.argtypes = [*[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE]
-        self._terms.restype = _COUNT
-        self._descend, self._add_histogram = library.fedcore_descend, library.fedcore_add_histogram
-        self._descend.argtypes = [_ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 6, _COUNT]
-        self._add_histogram.argtypes = [_ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 3, _COUNT]
-        self._add_elements.restype = self._pack.restype = self._descend.restype = self._add_histogram.restype = None
+
+        def bind(name: str, *parameters: Any, returns: Any = None) -> Any:
+            function = library[f"fedcore_{name}"]
+            function.argtypes, function.restype = parameters, returns
+            return function
+
+        self._add = bind("add_f32", *[_ADDRESS] * 6, _COUNT, _DOUBLE, _ADDRESS, returns=_COUNT)
+        self._mean = bind("mean_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE)
+        self._exponents = bind("exponents_f32", _ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS)
+        self._add_elements = {size: bind(f"add_words{8 * size}", _ADDRESS, _ADDRESS, _COUNT, _COUNT) for size in (4, 5)}
+        self._pack = bind("pack_words40", _ADDRESS, _ADDRESS, _COUNT)
+        self._terms = bind("terms_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE, returns=_COUNT)
+        self._exact_terms = bind("exact_terms", _ADDRESS, _ADDRESS, *[_COUNT] * 6)
+        self._pack_digits = bind("pack_digits", _ADDRESS, _ADDRESS, _COUNT, _COUNT)
+        self._narrow = bind("narrow", _ADDRESS, *[_COUNT] * 4, *[_ADDRESS] * 3, returns=_COUNT)
+        self._split_rows = bind("split_rows", _ADDRESS, _COUNT, _ADDRESS, ctypes.c_float, _COUNT, _ADDRESS, returns=_COUNT)
+        self._find_bins = bind("find_bins", _ADDRESS, _COUNT, _ADDRESS, _COUNT, _ADDRESS, ctypes.c_int32, ctypes.c_int32)
+        self._score_splits = bind("score_splits", *[_ADDRESS] * 4, _COUNT, _ADDRESS)
+        self._add_histogram = bind("add_histogram", _ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 3, _COUNT)
 
     def add(self, sums: Array, units: Array, loads: Array, values: Array, exponents: Array, samples: int) -> Array:
         """Add ``samples * values`` to the sums of an `ExactSum`, and return the indices of the blocks that do not fit in 64 bits.
@@ -77,8 +79,9 @@ class Kernels:
         self._exponents(_address(bits), bits.size, first, _address(low), _address(high))
 
     def add_elements(self, elements: Array, packed: Array, *, subtract: bool) -> None:
-        """Add packed 40-bit ring elements (uint8, shape (5 n,)) to uint64 ``elements`` of shape (n,) in place, or subtract them."""
-        self._add_elements(_address(elements), _address(packed), elements.size, subtract)
+        """Add packed words (uint8, shape (4 n,) or (5 n,)) to uint64 ``elements`` of shape (n,) in place, or subtract them."""
+        if elements.size:
+            self._add_elements[packed.size // elements.size](_address(elements), _address(packed), elements.size, subtract)
 
     def pack_elements(self, elements: Array, packed: Array) -> None:
         """Pack the low 40 bits of uint64 ``elements`` of shape (n,) into ``packed``, a uint8 array of shape (5 n,)."""
@@ -96,21 +99,63 @@ class Kernels:
             else None
         )
 
-    def descend(self, at: Array, columns: Array, nodes: Mapping[str, Array]) -> None:
-        """Move rows from the nodes ``at``, int32 of shape (n,), to their leaves. ``columns`` is float32 of shape (features, n).
+    def exact_terms(self, raw: Array, mantissa_bits: int, weight: int, digits: int, constant: int) -> Array:
+        """Return ``weight`` times the floats whose bits are ``raw``, of shape (n,), as uint64 digits of shape (n * digits,).
 
-        ``nodes`` must be valid for these features, as `fedcore.models.boosting.trees.is_valid` checks.
+        The digits are signed, and their carries are not propagated. Infinity and NaN become ``constant`` in the last digit.
         """
-        fields = nodes["left"], nodes["feature"], nodes["threshold"], nodes["default_left"], nodes["subset"].any(axis=1), nodes["subset"]
-        arrays = [np.array(field, order="C") for field in fields]  # the copies are aligned
-        self._descend(_address(at), _address(columns), at.size, *map(_address, arrays), nodes["subset"].shape[1])
+        words = np.empty(raw.size * digits, np.uint64)
+        self._exact_terms(_address(words), _address(raw), raw.size, raw.itemsize, mantissa_bits, weight, digits, constant)
+        return words
+
+    def pack_digits(self, words: Array, digits: int, packed: Array) -> None:
+        """Propagate the carries of uint64 ``words`` of shape (n * digits,), and write them to ``packed``, uint32 of the same shape."""
+        self._pack_digits(_address(words), _address(packed), words.size, digits)
+
+    def narrow(self, words: Array, max_shift: int, max_bits: int, integers: Array, shifts: Array) -> Array:
+        """Express exact elements, uint64 ``words`` of shape (n, digits), as ``integers << shifts``. Return the blocks that do not fit.
+
+        ``integers`` and ``shifts`` are int64 of shapes (blocks, 64) and (blocks,). The result is an integer array of shape (k,), and
+        includes blocks with a magnitude above ``2**max_bits``, which must leave the last digit unused.
+        """
+        left = np.empty(shifts.size, np.int32)
+        return left[: self._narrow(_address(words), *words.shape, max_shift, max_bits, *map(_address, (integers, shifts, left)))]
+
+    def split_rows(self, rows: Array, values: Array, threshold: float, *, missing_right: bool) -> tuple[Array, Array]:
+        """Return the ``rows`` whose ``values`` are below a threshold, and the others.
+
+        Rows are int32 of shape (k,), and values float32 of shape (n,).
+        """
+        sides = np.empty_like(rows)
+        left = self._split_rows(_address(rows), rows.size, _address(values), threshold, missing_right, _address(sides))
+        return sides[:left], sides[left:]
+
+    def find_bins(self, bins: Array, values: Array, edges: Array) -> None:
+        """Write how many ``edges`` each value has reached, or one more than all for NaN, to ``bins``, which may be strided.
+
+        ``bins`` is uint16 and ``values`` float32, both of shape (n,). ``edges`` is ascending float32 of shape (k,).
+        """
+        padded = np.full(1 << edges.size.bit_length(), np.nan, np.float32)
+        padded[: edges.size] = edges
+        self._find_bins(_address(bins), bins.strides[0] // 2, _address(values), values.size, _address(padded), edges.size, padded.size)
 
     def add_histogram(self, sums: Array, members: Array, derivatives: Array, bins: Array, firsts: Array) -> None:
         """Add the ``derivatives`` of the rows ``members`` to ``sums`` at ``firsts + bins``.
 
-        ``bins`` is uint16 of shape (n, features). The others are int64, of shapes (cells, 2), (k,), (n, 2) and (features,).
+        ``bins`` is uint16 of shape (n, features). ``members`` is int32 of shape (k,). The others are int64, of shapes (cells, 2), (n, 2)
+        and (features,).
         """
         self._add_histogram(_address(sums), _address(members), members.size, *map(_address, (derivatives, bins, firsts)), firsts.size)
+
+    def score_splits(self, below: Array, total: Array, candidates: Array, limits: Array) -> Array:
+        """Return the sum of both children's scores for each candidate, as float64 of shape (k,).
+
+        ``below``, ``total`` and ``candidates`` are int64 of shapes (bins + 2, 2), (2,) and (3, k), and ``limits`` is float64 of shape (4,).
+        `fedcore.models.boosting.splits.SplitFinder` describes them.
+        """
+        scores = np.empty(candidates.shape[1])
+        self._score_splits(*map(_address, (scores, below, total, candidates)), scores.size, _address(limits))
+        return scores
 
 
 def load(folder: Path) -> Kernels | None:

@@ -21,7 +21,7 @@ CHUNK_VALUES = 2**16
 
 
 class ModelBytes(NamedTuple):
-    """A complete safetensors file in memory, with its parsed header."""
+    """A complete safetensors file, with its parsed header. It may be mapped from disk, so use one `view` after the other."""
 
     layout: Layout
     body: memoryview
@@ -48,7 +48,8 @@ class Update:
     max_samples : int or None
         The round's cap on ``samples``, if it has one.
     state : dict of ndarray
-        On the client: arrays that transforms and codecs carry from round to round. Changes are kept only if the update counts.
+        On the client: arrays that transforms and codecs carry from round to round. They are read-only, so replace them. That is
+        kept only if the update counts.
     """
 
     weights: ModelBytes

@@ -10,23 +10,25 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fedcore._util.files import scratch
 from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, CODES, DTYPES
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, WeightsFormatError, WeightsMismatchError
 from fedcore.aggregation.tensors.roles import ROLES_KEY
 from fedcore.aggregation.tensors.safetensors_header import DTYPE_BITS, PREFIX_BYTES, Layout, Tensor, header_size
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 
 Array: TypeAlias = NDArray[Any]
 Weights: TypeAlias = dict[str, Array]
 
+_Result = TypeVar("_Result")
 _SUPPORTED = ", ".join(dtype.name for dtype in CODES)
 
 
@@ -103,6 +105,20 @@ class WeightsFile:
             return WeightsFile(self._buffer[:], self._layout)
         buffer[:] = self._buffer
         return WeightsFile(buffer, self._layout)
+
+    def use_copy(self, function: Callable[[Weights], _Result]) -> _Result:
+        """Call a function with arrays that have the shapes and dtypes of `tensors`. It may change or keep them without affecting this file.
+
+        A large file lends its own memory and is restored from disk, so it takes twice the memory only if the function keeps a tensor.
+        """
+        if len(self._buffer) <= scratch.MAX_IN_MEMORY_BYTES:
+            return function(self.copy().tensors())
+        saved = scratch.scratch_copy(self.body)
+        try:
+            return function(self.tensors())
+        finally:
+            self._buffer = self.take_buffer() or bytearray(len(saved))
+            scratch.copy_into(self.body, saved)
 
     def joined(self) -> tuple[WeightsFile, dict[str, slice]]:
         """Return a copy whose bytes form a single tensor, and the range of its blocks that belongs to each original tensor.

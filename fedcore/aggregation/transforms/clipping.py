@@ -19,6 +19,8 @@ from fedcore.aggregation.transforms.transform import Transform
 from fedcore.protocol.capabilities import Capability, Option
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.update import ModelBytes, Update
 
@@ -47,10 +49,12 @@ def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
     The norm covers all trained tensors, and the limit holds for the values as they are stored, after rounding. An update whose norm is not
     finite is left unchanged, so that validation can name the tensor.
     """
-    chunks = [(dtype_of(chunk[0]), weights.view(*chunk), base.view(*chunk)) for chunk in trained_chunks(base.layout)]
+
+    def chunks() -> Iterator[tuple[Dtype, Raw, Raw]]:
+        return ((dtype_of(chunk[0]), weights.view(*chunk), base.view(*chunk)) for chunk in trained_chunks(base.layout))
 
     def norm_after(factor: float) -> float:
-        deltas = (dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in chunks)
+        deltas = (dtype.subtract(_scale(dtype, new, old, factor), old) for dtype, new, old in chunks())
         return math.sqrt(sum(float(np.square(delta).sum()) for delta in deltas))
 
     with np.errstate(all="ignore"):
@@ -59,7 +63,7 @@ def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
             factors = (limit / norm * (1 - margin) for margin in _MARGINS)
             # Stay just below the limit, because the check of maxNorm adds the squares in another order.
             factor = next((factor for factor in factors if norm_after(factor) <= limit * (1 - 2**-30)), 0.0)
-            for dtype, new, old in chunks:
+            for dtype, new, old in chunks():
                 new[:] = _scale(dtype, new, old, factor)
     return norm
 

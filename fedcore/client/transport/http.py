@@ -23,6 +23,7 @@ from urllib.parse import urlsplit
 from pydantic import ValidationError
 
 from fedcore._util.files.fingerprint import Fingerprint, fingerprint
+from fedcore._util.files.scratch import note_read
 from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.observer import Observer
@@ -553,7 +554,9 @@ def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> N
                     return
                 continue
             try:
-                body.sent += sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
+                count = sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
+                body.sent += count
+                note_read(body.content, count)
             except _WOULD_BLOCK:
                 if not ready.poll(None if timeout is None else timeout * 1000):
                     raise TimeoutError("the coordinator has stopped reading") from None

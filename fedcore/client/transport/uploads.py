@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-import xxhash
-
+from fedcore._util.files.checksums import checksum_buffer
 from fedcore._util.process.log import log_event
 from fedcore.client.transport.errors import HttpStatusError, TransientError, UploadBlockedError
 from fedcore.protocol.checksum import sum64
@@ -76,7 +75,7 @@ class OutgoingUpload:
         self._client = client
         self._round, self._base_id, self._body, self._session, self._headers = round_number, base_id, body, session, headers
         self._limit = limit
-        self._digest = "" if limit is None else xxhash.xxh3_128_hexdigest(body)
+        self._digest = "" if limit is None else checksum_buffer(body)
         self._offset: int | None = 0
         """Number of bytes that the coordinator has received; None if that is unknown, and it has to be asked."""
         self._furthest = 0

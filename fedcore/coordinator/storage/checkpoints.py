@@ -30,6 +30,7 @@ import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked
 from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
+from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.run_files import RETAINED
@@ -251,8 +252,7 @@ class CheckpointStore:
             optimizer = None
             for file in written[1:]:
                 full["optimizer"] = file.digest.hexdigest()
-                # Unlike that of an optimizer, the state of a strategy may have NaN.
-                optimizer = _check(file.descriptor, "the aggregation algorithm wrote an invalid state", any_values=NOTES in state)
+                optimizer = _check_state(file.descriptor, is_strategy=NOTES in state)
             _write_all(state_file.fileno(), memoryview(dump_checked(full)))
             self._sync(*(partial(sync_file, fd) for fd in (*(file.descriptor for file in written), state_file.fileno())), *sync_also)
         self._rename_parts(version)
@@ -438,6 +438,17 @@ def _check(descriptor: int, problem: str, *, any_values: bool = False) -> Checke
     if isinstance(checked, Rejected):
         raise ValueError(f"{problem}: {checked.reason}: {checked.detail}")  # noqa: TRY004 - the content is wrong, not a type
     return checked
+
+
+def _check_state(descriptor: int, *, is_strategy: bool) -> Checked:
+    """Check the state of an optimizer. That of a strategy may have any values, and is never summed, so only its header is read."""
+    problem = "the aggregation algorithm wrote an invalid state"
+    if not is_strategy:
+        return _check(descriptor, problem)
+    layout = Layout.from_header(os.pread(descriptor, header_size(os.pread(descriptor, PREFIX_BYTES, 0)), 0))
+    if layout.file_bytes != os.fstat(descriptor).st_size:
+        raise ValueError(f"{problem}: its length does not match its header")
+    return Checked(layout, ())
 
 
 def _is_unshared(descriptor: int) -> bool:

@@ -38,11 +38,11 @@ class HeldSums:
         """Replace the stored sum. The state is written last, which makes the sum valid."""
         self._state.unlink(missing_ok=True)
         digest = xxhash.xxh3_128()
-        with self.words.open("wb") as file:
+        with self.words.open("r+b" if self.words.exists() else "wb") as file:  # reusing the blocks is faster
             for piece in pieces:
                 digest.update(piece)
                 file.write(piece)
-            file.flush()
+            file.truncate()
             sync_file(file.fileno())
         write_atomically(self._state, dump_checked({**state, "words": digest.hexdigest()}))
         sync_directory(self._state.parent)

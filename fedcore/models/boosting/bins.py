@@ -16,19 +16,20 @@ if TYPE_CHECKING:
 
 STEPS = ((20, 4096), (15, 32), (10, 32), (5, 32), (0, 32))
 """For each round: the binary logarithm of the width of a part, and the number of parts of a cell."""
-_SIGN = 2**31
+_SIGN, _INFINITY = 2**31, 0x7F800000
 
 
-def to_keys(values: NDArray[np.float32]) -> NDArray[np.int64]:
-    """Return the sorted int64 keys of float32 values of shape (n,), without NaN."""
-    bits = (values[~np.isnan(values)] + np.float32(0)).view(np.uint32).astype(np.int64)  # the addition turns -0.0 into 0.0
-    return np.sort(np.where(bits < _SIGN, bits + _SIGN, 2 * _SIGN - 1 - bits))
+def to_numbers(keys: NDArray[np.int64]) -> NDArray[np.float32]:
+    """Return the float32 numbers with these int64 keys, in the same shape. Keys beyond the finite numbers give infinity."""
+    keys = keys.clip(_SIGN - 1 - _INFINITY, _SIGN + _INFINITY)
+    return np.where(keys >= _SIGN, keys - _SIGN, 2 * _SIGN - 1 - keys).astype(np.uint32).view(np.float32)
 
 
-def count_parts(keys: NDArray[np.int64], cells: NDArray[np.int64], step: int) -> NDArray[np.int64]:
-    """Count sorted keys of shape (n,) in the parts of cells, given by their first keys. Return int64 of shape (cells, parts)."""
+def count_parts(values: NDArray[np.float32], cells: NDArray[np.int64], step: int) -> NDArray[np.int64]:
+    """Count the finite values, of shape (n,), in the parts of cells with these first keys. Return int64 of shape (cells, parts)."""
     shift, parts = STEPS[step]
-    return np.diff(np.searchsorted(keys, cells[:, None] + (np.arange(parts + 1) << shift))).astype(np.int64)
+    bounds = to_numbers(cells[:, None] + (np.arange(parts + 1) << shift))
+    return np.diff(np.searchsorted(np.sort(values if len(cells) else values[:0]), bounds)).astype(np.int64)
 
 
 def new_grid() -> dict[str, NDArray[np.int64]]:
@@ -61,7 +62,7 @@ def choose_edges(grid: dict[str, NDArray[Any]], max_bins: int) -> NDArray[np.flo
         weights = np.minimum(counts, _bin_size(counts, max_bins))
         middles = (np.cumsum(weights) - weights / 2) / weights.sum()
         starts = starts[np.unique((middles * max_bins).astype(np.int64), return_index=True)[1]]
-    return np.where(starts >= _SIGN, starts - _SIGN, 2 * _SIGN - 1 - starts)[1:].astype(np.uint32).view(np.float32)
+    return to_numbers(starts[1:])
 
 
 def _bin_size(counts: NDArray[np.int64], max_bins: int) -> float:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.models.boosting.trees import iterations
+from fedcore.models.boosting.trees import NODE_FIELDS, iterations
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription
 
 if TYPE_CHECKING:
@@ -34,7 +35,10 @@ def to_xgboost(weights: Weights) -> str:
     """
     description, base = ModelDescription.from_tensor(weights[DESCRIPTION]), weights["base"].astype(np.float64)
     features, categories, outputs = description.features, description.categories, len(base)
-    trees = [_tree(nodes, root, len(features)) for nodes in iterations(weights) for root in range(outputs)]
+    trees: list[str] = []
+    for nodes in iterations(weights):
+        fields = tuple(np.asarray(nodes[name], dtype).tobytes() for name, dtype in NODE_FIELDS.items())
+        trees += _write_trees(fields, len(nodes["left"]), outputs, len(features))
     objective: dict[str, Any] = {"name": "reg:squarederror", "reg_loss_param": {"scale_pos_weight": "1"}}
     if description.objective == "binary":
         objective["name"], base = "binary:logistic", 1 / (1 + np.exp(-base))
@@ -45,7 +49,7 @@ def to_xgboost(weights: Weights) -> str:
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
         "iteration_indptr": list(range(0, len(trees) + 1, outputs)),
         "tree_info": list(range(outputs)) * (len(trees) // outputs),
-        "trees": [tree | {"id": number} for number, tree in enumerate(trees)],
+        "trees": None,
     }
     attributes: dict[str, Any] = {"categories": {name: categories[name] for name in features if name in categories}}
     if description.target in categories:
@@ -64,7 +68,18 @@ def to_xgboost(weights: Weights) -> str:
         },
         "objective": objective,
     }
-    return json.dumps({"learner": learner, "version": [3, 1, 0]}, ensure_ascii=False, separators=(",", ":"))
+    text = json.dumps({"learner": learner, "version": [3, 1, 0]}, ensure_ascii=False, separators=(",", ":"))
+    before, _, after = text.rpartition('"trees":null')
+    numbered = (f'{tree[:-1]},"id":{number}}}' for number, tree in enumerate(trees))
+    return f'{before}"trees":[{",".join(numbered)}]{after}'
+
+
+@lru_cache(maxsize=2048)  # the strategy exports the whole model after each iteration
+def _write_trees(fields: tuple[bytes, ...], count: int, outputs: int, features: int) -> list[str]:
+    """Return the JSON of an iteration's trees, given the bytes of its ``count`` nodes."""
+    nodes = {name: np.frombuffer(field, dtype) for (name, dtype), field in zip(NODE_FIELDS.items(), fields, strict=True)}
+    nodes["subset"] = nodes["subset"].reshape(count, -1)
+    return [json.dumps(_tree(nodes, root, features), separators=(",", ":")) for root in range(outputs)]
 
 
 def _tree(nodes: Weights, root: int, features: int) -> dict[str, Any]:

@@ -7,22 +7,33 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.aggregation.tensors.kernels import kernels
-from fedcore.models.boosting.trees import NODE_FIELDS, at_roots, descend, extends, is_valid, iterations
+from fedcore.models.boosting.trees import NODE_FIELDS, NodeRows, add_leaf_values, at_roots, descend, extends, is_valid, iterations
 from fedcore.models.objectives import to_predictions
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription, TableEncoding
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     import polars as pl
     from numpy.typing import NDArray
 
     from fedcore.models.boosting.options import BoostingOptions
     from fedcore.tasks.task import Weights
 
+_BLOCK_ROWS = 8192
+"""Rows that are processed at once, so that the intermediate arrays stay in the CPU cache."""
+
 
 class BoostedRows:
     """Training or validation rows, and their margins under the model that they last followed.
 
     Methods raise ValueError, TypeError or LookupError if a request is malformed, regardless of the rows.
+
+    Parameters
+    ----------
+    indexes : ndarray
+        The positions of these rows in the table, as integers of shape (rows,). `add_column` supplies their values.
+    options : BoostingOptions
 
     Attributes
     ----------
@@ -38,21 +49,25 @@ class BoostedRows:
         float64 of shape (rows, outputs).
     """
 
-    def __init__(self, table: pl.DataFrame, indexes: NDArray[np.intp], options: BoostingOptions) -> None:
-        self._options, self.encoding = options, TableEncoding(features=options.features)
-        self.named = [table[name].gather(indexes) for name in options.named]
+    def __init__(self, indexes: NDArray[np.intp], options: BoostingOptions) -> None:
+        self._indexes, self._options, self.encoding = indexes, options, TableEncoding(features=options.features)
+        self.named: list[pl.Series] = []
         self.columns = np.zeros((len(options.features), len(indexes)), np.float32)
         self.target, self.margins = np.zeros(len(indexes), np.float32), np.zeros((0, 0))
-        for name, values in self._by_name().items():
-            if name not in options.named:
-                values[:] = self.encoding.encode_column(table[name])[indexes]
         self._model: Weights = {}
-        self._leaves: tuple[Weights, NDArray[np.int32]] | None = None
+        self._leaves: tuple[Weights, list[NodeRows]] | None = None
         self._bins: tuple[bytes, NDArray[np.uint16], NDArray[np.int64]] | None = None
         self._derivatives: tuple[bytes, NDArray[np.int64]] | None = None
 
     def __len__(self) -> int:
         return len(self.target)
+
+    def add_column(self, name: str, values: pl.Series | NDArray[np.float32]) -> None:
+        """Keep these rows of a column of the table: a series of names, or float32 of shape (table's rows,). Add names in their order."""
+        if isinstance(values, np.ndarray):
+            values.take(self._indexes, out=self._by_name()[name], mode="clip")
+        else:
+            self.named.append(values.gather(self._indexes))
 
     def _by_name(self) -> dict[str, NDArray[np.float32]]:
         return dict(zip(self._options.features, self.columns, strict=True)) | {self._options.target: self.target}
@@ -67,7 +82,7 @@ class BoostedRows:
         if not continues:
             self._start(model)
         for nodes in iterations(model, len(before["ends"]) if continues else 0):
-            self.margins += nodes["value"].take(self._find_leaves(nodes, self._options.max_depth)).T
+            add_leaf_values(self.margins, nodes, self._find_leaves(nodes, self._options.max_depth))
             self._derivatives = None
         self._model = {name: model[name].copy() for name in (DESCRIPTION, "base", "ends", *NODE_FIELDS)}
 
@@ -92,20 +107,17 @@ class BoostedRows:
         (bins, firsts), derivatives = self._find_bins(request["edges"]), self._find_derivatives(request["units"])
         leaves, asked = self._find_leaves(request, self._options.max_depth - 1), request["nodes"]
         require(asked.ndim == 1 and len(asked) <= len(leaves) << (self._options.max_depth - 1))
-        slots = np.full(len(request["left"]), len(asked), np.min_scalar_type(len(asked)))
+        slots = np.full(len(request["left"]), -1)
         slots[asked] = np.arange(len(asked))
         sums = np.zeros((len(asked), firsts[-1], 2), np.int64)
         for at, own in zip(leaves, derivatives, strict=True):
-            places = slots.take(at)
-            members = np.flatnonzero(places < len(asked))
-            places = places.take(members)
-            by_node = np.split(members.take(np.argsort(places, kind="stable")), np.cumsum(np.bincount(places, minlength=len(asked))))
-            for histogram, rows in zip(sums, by_node[:-1], strict=True):
-                _add_histogram(histogram, rows, own, bins, firsts[:-1])
+            for node, rows in at.items():
+                if slots[node] >= 0:
+                    _add_histogram(sums[slots[node]], rows, own, bins, firsts[:-1])
         return sums
 
-    def _find_leaves(self, nodes: Weights, max_depth: int) -> NDArray[np.int32]:
-        """Check a table of nodes, and return the leaves, of shape (outputs, rows). If it extends the last table, rows only move on."""
+    def _find_leaves(self, nodes: Weights, max_depth: int) -> list[NodeRows]:
+        """Check a table of nodes, and return the rows of each tree's leaves. If it extends the last table, rows only move on."""
         categories = np.array([len(self.encoding.categories.get(name, ())) for name in self._options.features])
         require(is_valid(nodes, categories, self.margins.shape[1], max_depth))
         at = self._leaves[1] if self._leaves and extends(nodes, self._leaves[0]) else at_roots(self.margins.shape[1], len(self))
@@ -116,36 +128,53 @@ class BoostedRows:
         """Return the bins, of shape (rows, features), and the bounds of each feature's cells. ``edges`` has its rows padded with NaN."""
         require(edges.shape == (len(self.columns), self._options.max_bins - 1) and edges.dtype == np.float32)
         if self._bins is None or self._bins[0] != edges.tobytes():
-            bins, widths = np.empty(self.columns.shape, np.uint16), [0]
-            for column, values, padded in zip(bins, self.columns, edges, strict=True):
-                own = padded[~np.isnan(padded)]
-                column[:] = np.where(np.isnan(values), len(own) + 1, np.searchsorted(own, values, "right"))
-                widths.append(len(own) + 2)
-            self._bins = edges.tobytes(), np.ascontiguousarray(bins.T), np.cumsum(widths)
+            each = [padded[~np.isnan(padded)] for padded in edges]
+            require(all((own[:-1] <= own[1:]).all() for own in each))
+            self._bins, bins = None, np.empty(self.columns.shape[::-1], np.uint16)
+            for rows in _blocks(len(self)):
+                for column, values, own in zip(bins[rows].T, self.columns[:, rows], each, strict=True):
+                    _find_bins(column, values, own)
+            self._bins = edges.tobytes(), bins, np.cumsum([0, *(len(own) + 2 for own in each)])
         return self._bins[1:]
 
     def _find_derivatives(self, units: NDArray[np.float64]) -> NDArray[np.int64]:
         """Return gradient and Hessian of the loss in these units, of shape (outputs, rows, 2)."""
         require(units.shape == (2,) and units.dtype == np.float64)
         if self._derivatives is None or self._derivatives[0] != units.tobytes():
-            objective, found = self._options.objective, np.empty((self.margins.shape[1], len(self), 2), np.int64)
+            self._derivatives, found = None, np.empty((self.margins.shape[1], len(self), 2), np.int64)
             with np.errstate(all="ignore"):  # the strategy's units leave room for all sums
-                predictions = to_predictions(objective, self.margins).T
-                if objective == "regression":
-                    derivatives = predictions - self.target, np.ones_like(predictions)
-                else:
-                    classes, factor = (1, 1) if objective == "binary" else (np.arange(len(found))[:, None], 2)
-                    # Twice the diagonal bounds the full Hessian.
-                    derivatives = predictions - (self.target == classes), factor * (predictions * (1 - predictions))
-                for order, (values, unit) in enumerate(zip(derivatives, units, strict=True)):
-                    steps = np.clip(np.rint(values / unit), -(2.0**62), 2.0**62)
-                    found[..., order] = np.where(np.isnan(steps), 0, steps)
+                for rows in _blocks(len(self)):
+                    derivatives = _differentiate(self._options.objective, self.margins[rows], self.target[rows])
+                    for order, (values, unit) in enumerate(zip(derivatives, units, strict=True)):
+                        steps = np.rint(values / unit)
+                        is_usual = -(2.0**62) <= steps.min() <= steps.max() <= 2.0**62
+                        found[:, rows, order] = steps if is_usual else np.nan_to_num(steps.clip(-(2.0**62), 2.0**62))
             self._derivatives = units.tobytes(), found
         return self._derivatives[1]
 
 
+def _blocks(rows: int) -> Iterator[slice]:
+    return (slice(start, start + _BLOCK_ROWS) for start in range(0, rows, _BLOCK_ROWS))
+
+
+def _differentiate(objective: str, margins: NDArray[np.float64], target: NDArray[np.float32]) -> tuple[NDArray[np.float64], ...]:
+    """Return gradient and Hessian of the loss, each of shape (outputs, rows)."""
+    predictions = to_predictions(objective, margins).T
+    if objective == "regression":
+        return predictions - target, np.ones_like(predictions)
+    classes, factor = (1, 1) if objective == "binary" else (np.arange(len(predictions))[:, None], 2)
+    return predictions - (target == classes), factor * (predictions * (1 - predictions))  # twice the diagonal bounds the full Hessian
+
+
+def _find_bins(bins: NDArray[np.uint16], values: NDArray[np.float32], edges: NDArray[np.float32]) -> None:
+    if kernels is not None:
+        kernels.find_bins(bins, values, edges)
+    else:
+        bins[:] = np.where(np.isnan(values), len(edges) + 1, np.searchsorted(edges, values, "right"))
+
+
 def _add_histogram(
-    sums: NDArray[np.int64], rows: NDArray[np.int64], derivatives: NDArray[np.int64], bins: NDArray[np.uint16], firsts: NDArray[np.int64]
+    sums: NDArray[np.int64], rows: NDArray[np.int32], derivatives: NDArray[np.int64], bins: NDArray[np.uint16], firsts: NDArray[np.int64]
 ) -> None:
     if kernels is not None:
         kernels.add_histogram(sums, rows, derivatives, bins, firsts)

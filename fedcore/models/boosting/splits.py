@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from fedcore.aggregation.tensors.kernels import kernels
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -45,18 +47,23 @@ class SplitFinder:
     """
 
     def __init__(
-        self, units: NDArray[np.float64], l2: float, min_child_weight: float, widths: Sequence[int], categorical: Sequence[bool]
+        self, units: Sequence[float], l2: float, min_child_weight: float, widths: Sequence[int], categorical: Sequence[bool]
     ) -> None:
         self._units, self._l2, self._min_child_weight = units, l2, min_child_weight
         self._bounds = np.cumsum([0, *widths])
         ranges = [
             (_category_ranges if is_named else _number_ranges)(width - 1) for width, is_named in zip(widths, categorical, strict=True)
         ]
-        self._features = np.repeat(np.arange(len(widths)), [len(starts) for starts, _, _ in ranges])
-        starts, stops, self._default_left = map(np.concatenate, zip(*ranges, strict=True))
-        self._starts, self._stops = self._bounds[self._features] + (starts, stops)
-        self._missing = np.where(self._default_left, self._bounds[-1], self._bounds[self._features + 1] - 1)
-        """The bin that goes right besides the range. The one after the histogram is empty."""
+        features = np.repeat(np.arange(len(widths)), [len(starts) for starts, _, _ in ranges])
+        starts, stops, default_left = map(np.concatenate, zip(*ranges, strict=True))
+        missing = np.where(default_left, self._bounds[-1], self._bounds[features + 1] - 1)
+        self._candidates = np.array([self._bounds[features] + starts, self._bounds[features] + stops, missing, features, default_left])
+        """For each: the range of bins that go right, one more bin that does, its feature, and whether missing values go left.
+
+        The bin after the histogram is empty.
+        """
+        # Without missing values, the candidates that send them left repeat earlier ones, unless categories are sorted.
+        self._distinct = self._candidates.compress(~default_left | np.array(categorical)[features], axis=1)
         self._sorted = [self._bins(feature) for feature, width in enumerate(widths) if categorical[feature] and width - 1 > _MAX_ONE_HOT]
 
     def total(self, histogram: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -74,18 +81,22 @@ class SplitFinder:
         for bins in self._sorted:
             order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
         # The running sums wrap around, but their differences within a feature are exact.
-        ordered, below = np.pad(histogram.T.take(order, 1), [(0, 0), (0, 1)]), np.zeros((2, len(order) + 1), np.int64)
-        np.cumsum(ordered[:, :-1], axis=1, out=below[:, 1:])
-        right = below.take(self._stops, 1) - below.take(self._starts, 1) + ordered.take(self._missing, 1)
-        left, right = (total[:, None] - right).T, right.T
-        gains = np.where(
-            self._is_enough(left) & self._is_enough(right), self._score(left) + self._score(right) - self._score(total), -np.inf
-        )
-        if not gains[chosen := gains.argmax()] > min_gain:
+        below = np.zeros((len(order) + 2, 2), np.int64)
+        np.cumsum(histogram.take(order, 0) if self._sorted else histogram, axis=0, out=below[1:-1])
+        below[-1] = below[-2]
+        candidates = self._candidates if histogram[self._bounds[1:] - 1].any() else self._distinct
+        if kernels is not None:
+            scores = kernels.score_splits(below, total, candidates[:3], np.array([*self._units, self._l2, self._min_child_weight]))
+        else:
+            right = _right_sums(below, *candidates[:3])
+            scores = self._score(total - right) + self._score(right)
+        if not self._is_enough(total) or not (gains := scores - self._score(total))[chosen := gains.argmax()] > min_gain:
             return None
-        feature = int(self._features[chosen])
-        goes_right = np.isin(self._bins(feature), order[self._starts[chosen] : self._stops[chosen]])
-        return BestSplit(float(gains[chosen]), feature, goes_right, bool(self._default_left[chosen]), right[chosen])
+        start, stop, missing, feature, default_left = candidates[:, chosen].tolist()
+        goes_right = np.zeros(len(order), bool)
+        goes_right[order[start:stop]] = True
+        right = _right_sums(below, start, stop, missing)
+        return BestSplit(float(gains[chosen]), feature, goes_right[self._bins(feature)], bool(default_left), right)
 
     def _bins(self, feature: int) -> NDArray[np.int64]:
         return np.arange(self._bounds[feature], self._bounds[feature + 1] - 1)
@@ -94,7 +105,12 @@ class SplitFinder:
         return (sums[..., 1] > 0) & (sums[..., 1] * self._units[1] >= self._min_child_weight)
 
     def _score(self, sums: NDArray[np.int64]) -> Any:
-        return -self.weight(sums) * (sums[..., 0] * self._units[0])
+        """Return what nodes gain by their Newton steps; minus infinity where the Hessian is too small."""
+        return np.where(self._is_enough(sums), -self.weight(sums) * (sums[..., 0] * self._units[0]), -np.inf)
+
+
+def _right_sums(below: NDArray[np.int64], start: Any, stop: Any, missing: Any) -> NDArray[np.int64]:
+    return np.asarray(below[stop] - below[start] + below[missing + 1] - below[missing])
 
 
 def _number_ranges(count: int) -> tuple[NDArray[Any], ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -31,6 +32,7 @@ _State: TypeAlias = dict[str, Any]
 SETUP_ROUNDS = 1 + SALTS + len(bins.STEPS)
 """Maximum number of rounds before the first tree."""
 _MIN_GAIN = 1e-6
+_split_finder = lru_cache(maxsize=1)(SplitFinder)  # it is the same in all rounds, but the strategy is created for each
 
 
 class Boosting(Strategy):
@@ -194,8 +196,8 @@ class Boosting(Strategy):
 
     def _grow(self, state: _State, histograms: NDArray[np.int64]) -> _State | Done:
         """Split the nodes of one level. The sites describe one child of each parent; the other's histogram is the difference."""
-        categorical, nodes = [name in self._options.categorical for name in self._options.features], state["growing"]
-        finder = SplitFinder(state["units"], self._l2, self._min_child_weight, _widths(state["edges"]).tolist(), categorical)
+        categorical, nodes = tuple(name in self._options.categorical for name in self._options.features), state["growing"]
+        finder = _split_finder(tuple(state["units"]), self._l2, self._min_child_weight, tuple(_widths(state["edges"])), categorical)
         level = dict(zip(state["asked"].tolist(), histograms, strict=True))
         if state["depth"]:
             level |= dict(zip(state["others"], state["parents"] - histograms, strict=True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from xxhash import xxh3_64
@@ -54,18 +54,24 @@ class BoostingTask:
     def __init__(self, context: Context, table: pl.DataFrame | None = None) -> None:
         options = self._options = BoostingOptions.parse(context.parameters)
         options.disclosure.enforce(context.dataset)
-        table = read_table(site_table(context)) if table is None else table
-        checksum = xxh3_64()
-        for name in (*options.features, options.target):  # one at a time, so that only the rows keep a copy
-            target = _read_column(table, name, options)
-            checksum.update(repr(target.tolist()).encode() if target.dtype == object else target.tobytes())
-        self._checksum = checksum.intdigest() % 2**22
-        known = np.flatnonzero(~np.isnan(target) if options.objective == "regression" else target.astype(bool))
+        if table is None:
+            table = read_table(site_table(context), usecols=options.disclosure.columns, float32=options.numeric)
+        if absent := [name for name in (*options.features, options.target) if name not in table.columns]:
+            raise TaskSetupError(f"the table has no column {absent[0]!r}")
+        target = _read_column(table[options.target], options)
+        known = np.flatnonzero(~np.isnan(target) if isinstance(target, np.ndarray) else as_categories(target).is_not_null().to_numpy())
         if len(known) < len(target):
             context.log(f"left out {len(target) - len(known)} rows without a value of {options.target}")
         held_out = len(known) if context.evaluate_only else int(options.validation_fraction * len(known))
-        order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known)
-        self._validation, self._training = (BoostedRows(table, np.sort(part), options) for part in np.split(order, [held_out]))
+        order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known) if held_out else known
+        self._validation, self._training = (BoostedRows(np.sort(part), options) for part in np.split(order, [held_out]))
+        checksum = xxh3_64()
+        for name in (*options.features, options.target):  # one at a time, so that only the rows keep a copy
+            values = target if name == options.target else _read_column(table[name], options)
+            checksum.update(values.tobytes() if isinstance(values, np.ndarray) else _serialize_names(values))
+            self._validation.add_column(name, values)
+            self._training.add_column(name, values)
+        self._checksum = checksum.intdigest() % 2**22
         # At a site that trains, a rare category may be among the held-out rows only, which is no mistake.
         self._test_table = table[known, [*options.features, options.target]] if context.evaluate_only else None
         self._log = context.log
@@ -136,7 +142,7 @@ class BoostingTask:
             step, sizes, counts = int(work.config["step"]), work.extra["sizes"], []
             for name, cells in zip(self._options.numeric, np.split(work.extra["cells"], np.cumsum(sizes)[:-1]), strict=True):
                 require(cells.ndim == 1 and len(cells) <= (2 * self._options.max_bins if step % len(bins.STEPS) else 1))
-                counts.append(bins.count_parts(bins.to_keys(self._training.columns[self._options.features.index(name)]), cells, step))
+                counts.append(bins.count_parts(self._training.columns[self._options.features.index(name)], cells, step))
             return {"counts": np.concatenate(counts)}
 
     @client_method
@@ -214,21 +220,25 @@ def summary_reply(options: BoostingOptions) -> Weights:
     }
 
 
-def _read_column(table: pl.DataFrame, name: str, options: BoostingOptions) -> NDArray[Any]:
-    """Return strings that are empty where a value is missing, or float32 with NaN there."""
+def _serialize_names(column: pl.Series) -> bytes:
+    """Return bytes that identify the categories of all rows."""
+    names = as_categories(column).fill_null("")
+    return repr(names.unique().sort().to_list()).encode() + names.rank("dense").to_numpy().tobytes()
+
+
+def _read_column(column: pl.Series, options: BoostingOptions) -> pl.Series | NDArray[np.float32]:
+    """Check a column. Return it as it is if it has names, and otherwise as float32 with NaN where a value is missing."""
     import polars as pl
 
-    if name not in table.columns:
-        raise TaskSetupError(f"the table has no column {name!r}")
-    column = table[name].fill_nan(None) if table[name].dtype.is_float() else table[name]
+    name = column.name
     if name in options.named:
-        names = as_categories(column).fill_null("")
-        distinct = set(names.unique()) - {""}
+        distinct = set(as_categories(column.unique()).drop_nulls())
         if len(distinct) > options.max_bins:
             raise TaskSetupError(f"column {name!r} has more categories than maxBins ({options.max_bins}); merge some, or raise maxBins")
         if any(count_words(one) > MAX_WORDS for one in distinct):
             raise TaskSetupError(f"column {name!r} has a category of more than {4 * MAX_WORDS} bytes; shorten it")
-        return np.array(names.to_list(), object)
+        return column
+    column = column.fill_nan(None) if column.dtype.is_float() else column
     if not (column.dtype.is_numeric() or column.dtype == pl.Boolean or column.null_count() == len(column)):
         advice = "use another objective" if name == options.target else "list it in the parameter categorical"
         raise TaskSetupError(f"column {name!r} has values that are not numbers; {advice}, or declare the table's missing-value codes")

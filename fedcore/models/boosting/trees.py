@@ -14,7 +14,7 @@ A row of features is float32, with the position of each category in its column's
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.task import Weights
 
+NodeRows: TypeAlias = "dict[int, NDArray[np.int32]]"
+"""The rows at each node of a tree that has any."""
 NODE_FIELDS: dict[str, Any] = {
     "left": np.int32,  # position of the left child in the table, which the right one follows; 0 in a leaf
     "feature": np.int32,
@@ -84,27 +86,42 @@ def extends(nodes: Weights, earlier: Weights) -> bool:
     )
 
 
-def at_roots(outputs: int, rows: int) -> NDArray[np.int32]:
-    """Return the root of each tree for each row, as int32 of shape (outputs, rows)."""
-    return np.repeat(np.arange(outputs, dtype=np.int32)[:, None], rows, axis=1)
+def at_roots(outputs: int, rows: int) -> list[NodeRows]:
+    """Return the place of all rows before any split, for each tree of an iteration."""
+    return [{root: np.arange(rows, dtype=np.int32)} for root in range(outputs)]
 
 
-def descend(nodes: Weights, columns: NDArray[np.float32], at: NDArray[np.int32]) -> NDArray[np.int32]:
-    """Move rows from nodes of valid trees to their leaves, in place, and return ``at``.
+def descend(nodes: Weights, columns: NDArray[np.float32], trees: list[NodeRows]) -> list[NodeRows]:
+    """Move rows from nodes of valid trees to their leaves, in place, and return ``trees``.
 
-    ``columns`` is float32 of shape (features, rows), and ``at`` is contiguous int32 of shape (outputs, rows).
+    ``columns`` is float32 of shape (features, rows).
     """
-    columns, by_category = np.ascontiguousarray(columns), np.asarray(nodes["subset"].any(axis=1))
-    for own in at:
-        if kernels is not None:
-            kernels.descend(own, columns, nodes)
-            continue
-        while len(moving := np.flatnonzero(nodes["left"][own])):
-            node = own[moving]
-            values = columns[nodes["feature"][node], moving]
-            missing, right = np.isnan(values), values >= nodes["threshold"][node]
-            named = by_category[node] & ~missing
-            codes = values[named].astype(np.intp)
-            right[named] = nodes["subset"][node[named], codes >> 3] >> (codes & 7) & 1
-            own[moving] = nodes["left"][node] + np.where(missing, ~nodes["default_left"][node], right)
-    return at
+    columns, children = np.ascontiguousarray(columns), nodes["left"].tolist()
+    for at in trees:
+        while splitting := [node for node in at if children[node]]:
+            for node in splitting:
+                for child, rows in enumerate(_split(nodes, node, columns[nodes["feature"][node]], at.pop(node)), children[node]):
+                    if len(rows):
+                        at[child] = np.concatenate([at[child], rows]) if child in at else rows
+    return trees
+
+
+def add_leaf_values(margins: NDArray[np.float64], nodes: Weights, trees: list[NodeRows]) -> None:
+    """Add the value of each row's leaves to ``margins``, float64 of shape (rows, outputs)."""
+    for output, leaves in enumerate(trees):
+        values = np.zeros(len(margins), np.float32)
+        for leaf, rows in leaves.items():
+            values.put(rows, nodes["value"][leaf])
+        margins[:, output] += values
+
+
+def _split(nodes: Weights, node: int, column: NDArray[np.float32], rows: NDArray[np.int32]) -> tuple[NDArray[np.int32], NDArray[np.int32]]:
+    threshold, subset, missing_right = nodes["threshold"][node], nodes["subset"][node], not nodes["default_left"][node]
+    if kernels is not None and not subset.any():
+        return kernels.split_rows(rows, column, float(threshold), missing_right=missing_right)
+    values = column.take(rows)
+    right = (
+        np.unpackbits(subset, bitorder="little").view(bool)[np.nan_to_num(values).astype(np.intp)] if subset.any() else values >= threshold
+    )
+    right[np.isnan(values)] = missing_right
+    return rows.compress(~right), rows.compress(right)

@@ -7,6 +7,7 @@ A job names ``fedcore.models.regression:task`` and ``fedcore.models.regression:s
 `formula`      the grammar of formulas
 `features`     from a table to the design matrix and to predictions
 `rows`         a site's complete rows, and its disclosure thresholds
+`blocks`       matrices that are computed block by block
 `leverage`     declines sums that one person dominates
 `site`         the methods that a site answers
 `site_model`   the model on a site's rows
@@ -65,7 +66,10 @@ def task(context: Context) -> RegressionTask | RegressionEvaluator:
     ValueError
         The table cannot be read, or the rules of the site's dataset do not allow the analysis.
     """
-    table = read_table(site_table(context))
+    settings = read_settings(context.parameters)
+    # A site's release log identifies the table by all its columns.
+    needed = None if context.dataset is not None else [*(settings.disclosure.columns or ()), *filter(None, [settings.limits.person])]
+    table = read_table(site_table(context), usecols=needed)
     return RegressionEvaluator(table, context) if context.evaluate_only else RegressionTask(table, context)
 
 

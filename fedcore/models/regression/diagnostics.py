@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore.models.regression.blocks import LazyMatrix, join_columns, select_rows, sum_powers
 from fedcore.models.regression.formula import MAX_PARAMETERS
 from fedcore.models.regression.leverage import MAX_LEVERAGE, ColumnSpace
 from fedcore.models.regression.likelihoods import glm_terms, invert, pack
@@ -16,7 +17,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from fedcore.models.regression.likelihoods import Derivatives, Floats
+    from fedcore.models.regression.blocks import Floats
+    from fedcore.models.regression.likelihoods import Derivatives
     from fedcore.models.regression.site_model import SiteModel
     from fedcore.tasks.task import Weights
 
@@ -83,9 +85,12 @@ def _check_event_times(model: SiteModel) -> None:
     """Decline if the sums would give the time of one event, such as the only one in its category."""
     rows, died = model.rows, model.rows.outcome == 1
     if rows.is_guarded and died.any():
-        design, time = model.design[died], rows.time[died, None]
-        for columns in np.hstack([design, time, time**2]), np.hstack([design * time, time]):
-            ColumnSpace(columns, rows.people[died]).check("the times of the events")
+        design, time = select_rows(model.design, np.flatnonzero(died)), rows.time[died, None]
+        for columns in (
+            lambda block: join_columns(design[block], time[block], time[block] ** 2),
+            lambda block: join_columns(design[block] * time[block], time[block]),
+        ):
+            ColumnSpace(LazyMatrix(len(time), columns), rows.people[died]).check("the times of the events")
 
 
 def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
@@ -98,13 +103,13 @@ def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
 
 def _own_fit(model: SiteModel, standard_errors: str) -> Floats:
     """Fit the model to this site alone. Coefficients that it cannot estimate, such as those of absent categories, get zeros."""
-    rows, design = model.rows, model.design
-    point, center = np.zeros((2, design.shape[1]))
+    rows, (sums, squares) = model.rows, sum_powers(model.design)
+    point, center = np.zeros((2, model.size))
     if rows.has_intercept:
-        center[1:] = design.mean(0)[1:]
+        center[1:] = sums[1:] / rows.count
         point[0] = np.log(rows.outcome.sum() / np.exp(rows.offset).sum()) if model.name == "poisson" else -rows.offset.mean()
     first = model.derivatives(point, center)
-    basis, is_estimable = _estimable(first.information, (design**2).sum(0))
+    basis, is_estimable = _estimable(first.information, squares)
     is_estimable[0] &= not rows.has_intercept  # it depends on the center
     point, found, covariance = _maximize(model, point, center, basis, first)
     model.check(found)

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     import polars as pl
     from numpy.typing import NDArray
 
+    from fedcore.models.regression.blocks import Floats
     from fedcore.models.regression.formula import Levels
-    from fedcore.models.regression.likelihoods import Floats
     from fedcore.tasks.task import Context, Weights
 
 
@@ -47,10 +47,8 @@ class RegressionEvaluator:
         self._rows = self._select()
         self._check_comparisons()
         if (rows := self._rows).count < len(table):
-            reasons = f"{rows.dropped} have missing values" + f", and {len(rows.left_out)} more are outside the subset" * bool(
-                len(rows.left_out)
-            )
-            context.log(f"warning: the evaluation uses {rows.count} of {len(table)} rows; {reasons}")
+            outside = f", and {len(rows.left_out)} more are outside the subset" if len(rows.left_out) else ""
+            context.log(f"warning: the evaluation uses {rows.count} of {len(table)} rows; {rows.dropped} have missing values{outside}")
 
     def samples(self) -> int:
         """Return the number of complete rows."""

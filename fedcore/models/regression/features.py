@@ -81,11 +81,13 @@ def _inverse_link(model: str, predictor: NDArray[np.float64]) -> NDArray[np.floa
 
 def design_matrix(parameters: Sequence[Factors], values: Sequence[NDArray[Any]], rows: int) -> NDArray[np.float64]:
     """Return the design as float64 of shape (rows, parameters), given each predictor as float64 or integer codes of shape (rows,)."""
-    design = np.ones((len(parameters), rows))
+    design = np.empty((len(parameters), rows))
     for column, factors in zip(design, parameters, strict=True):
-        for index, category in factors:
-            np.multiply(column, values[index] if category is None else values[index] == category, out=column)
-    return np.ascontiguousarray(design.T)
+        first, *others = [values[index] if category is None else values[index] == category for index, category in factors] or [1]
+        column[:] = first
+        for other in others:
+            np.multiply(column, other, out=column)
+    return design.T
 
 
 def read_columns(table: pl.DataFrame, names: Sequence[str]) -> tuple[dict[str, NDArray[Any]], NDArray[np.bool_]]:
@@ -102,15 +104,17 @@ def read_columns(table: pl.DataFrame, names: Sequence[str]) -> tuple[dict[str, N
         column = table[name]
         if column.dtype.is_numeric() or column.dtype == pl.Null:
             # Through its shortest decimal, a float32 of 0.1 becomes the 0.1 of other sites and of the formula.
-            column = (column.cast(pl.String) if column.dtype == pl.Float32 else column).cast(pl.Float64).fill_nan(None)
+            column = (column.cast(pl.String) if column.dtype == pl.Float32 else column).cast(pl.Float64)
+            column = column.fill_nan(None) if column.is_nan().any() else column
         elif column.dtype in (pl.String, pl.Categorical, pl.Enum):
             column = as_categories(column)
             column = column == "true" if column.drop_nulls().is_in(["false", "true"]).all() else column
         elif column.dtype not in (pl.Boolean, pl.Date, pl.Datetime):
             raise ValueError(f"the column {name} has the type {column.dtype}; a formula needs numbers, text or dates")
         columns.append(column)
-        is_complete &= column.is_not_null().to_numpy()
-    arrays = {column.name: column.filter(is_complete).to_numpy() for column in columns}
+        if column.has_nulls():
+            is_complete &= column.is_not_null().to_numpy()
+    arrays = {column.name: (column if is_complete.all() else column.filter(is_complete)).to_numpy() for column in columns}
     return {name: array.astype(str) if array.dtype == object else array for name, array in arrays.items()}, is_complete
 
 
@@ -136,7 +140,7 @@ def compute_variable(name: str, expression: Expression, columns: Mapping[str, ND
     _check_spelling(name, expression, columns)
     if values.dtype.kind == "M":
         raise ValueError(f'{name} is a date; subtract another date to get days, as in I({name} - "2020-01-01")')
-    if values.dtype.kind == "f" and not (np.abs(values) < 1e100).all():
+    if values.dtype.kind == "f" and not -1e100 < values.min(initial=0) <= values.max(initial=0) < 1e100:
         raise ValueError(f"{name} is infinite or undefined in some rows")
     return values.astype(bool) if expression[0] in CONDITIONS else values
 

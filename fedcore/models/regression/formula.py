@@ -40,6 +40,8 @@ _TOKEN = re.compile(
     r"|(?P<sign>\*\*|%in%|[=!<>]=|[-+*/:^~(),<>=&|!])|(?P<other>\S)"
 )
 _PLACEHOLDER = re.compile(r"v(\d+)(?:\[(?:T\.)?(\d+)\])?")
+_MAIN_EFFECTS = re.compile(r"(1|v\d+)( \+ v\d+)*")
+"""A sum of variables with an intercept. It does not need formulaic, which takes longer to import than most fits take."""
 _MAX_LENGTH, _MAX_TERMS, _MAX_DEPTH = 4000, 2000, 20
 
 
@@ -106,6 +108,8 @@ class ModelFormula:
 
     def terms(self) -> list[list[int]]:
         """Return the indexes of the predictors in each term. The intercept has none."""
+        if _MAIN_EFFECTS.fullmatch(self.placeholders):
+            return [[], *([int(index)] for index in dict.fromkeys(re.findall(r"v(\d+)", self.placeholders)))]
         return [[int(index) for index in re.findall(r"v(\d+)", str(term))] for term in _expand(self.placeholders)]
 
     def parameters(self, levels: Levels) -> list[DesignColumn]:
@@ -113,16 +117,11 @@ class ModelFormula:
 
         Raise ValueError if there are more than `MAX_PARAMETERS`, or if the coding of an interaction is ambiguous.
         """
-        import pandas as pd
-        from formulaic import model_matrix
-
         too_many = ValueError(f"the model has more than {MAX_PARAMETERS} parameters; use fewer terms or categories")
         cells = sum(math.prod(max(2, len(known)) for index in term if (known := levels[index])) for term in self.terms())
         if cells > 20 * MAX_PARAMETERS:  # an upper bound, to refuse a huge matrix before it is built
             raise too_many
         self._check_margins(levels)
-        row = {f"v{index}": [0.0] if known is None else pd.Categorical([0], range(len(known))) for index, known in enumerate(levels)}
-        matrix = model_matrix(_expand(self.placeholders), pd.DataFrame(row, index=[0]), context={}, na_action="ignore")
 
         def restore(match: re.Match[str]) -> str:
             name, known = self.predictors[int(match[1])].name, levels[int(match[1])]
@@ -131,16 +130,29 @@ class ModelFormula:
         columns = [
             DesignColumn(
                 _PLACEHOLDER.sub(restore, name),
-                _PLACEHOLDER.sub(restore, str(part.term)),
+                _PLACEHOLDER.sub(restore, term),
                 [(int(index), int(category) if category else None) for index, category in _PLACEHOLDER.findall(name)],
             )
-            for part in matrix.model_spec.structure
-            for name in part.columns
+            for term, names in self._name_columns(levels)
+            for name in names
             if name != INTERCEPT or self.time is None
         ]
         if len(columns) > MAX_PARAMETERS:
             raise too_many
         return columns
+
+    def _name_columns(self, levels: Levels) -> list[tuple[str, list[str]]]:
+        """Return each term and the names of its columns, with placeholders."""
+        if _MAIN_EFFECTS.fullmatch(self.placeholders):
+            terms = ((f"v{index}", levels[index]) for (index,) in self.terms()[1:])
+            effects = [(term, [term] if known is None else [f"{term}[T.{code}]" for code in range(1, len(known))]) for term, known in terms]
+            return [("1", [INTERCEPT]), *effects]
+        import pandas as pd
+        from formulaic import model_matrix
+
+        row = {f"v{index}": [0.0] if known is None else pd.Categorical([0], range(len(known))) for index, known in enumerate(levels)}
+        matrix = model_matrix(_expand(self.placeholders), pd.DataFrame(row, index=[0]), context={}, na_action="ignore")
+        return [(str(part.term), list(part.columns)) for part in matrix.model_spec.structure]
 
     def _check_margins(self, levels: Levels) -> None:
         """Refuse ``x:z + x:group``. R takes ``x:z`` to include ``x``, and fits no slope for the first group, but formulaic does."""

@@ -12,7 +12,7 @@ from fedcore.models.regression.plots import survival_plot
 from fedcore.strategy import Done
 
 if TYPE_CHECKING:
-    from fedcore.models.regression.likelihoods import Floats
+    from fedcore.models.regression.blocks import Floats
     from fedcore.strategy import Replies
     from fedcore.tasks.task import Weights
 

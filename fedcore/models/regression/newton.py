@@ -15,7 +15,7 @@ from fedcore.models.regression.results import FitResults
 from fedcore.strategy import StrategyError
 
 if TYPE_CHECKING:
-    from fedcore.models.regression.likelihoods import Floats
+    from fedcore.models.regression.blocks import Floats
     from fedcore.strategy import Replies
     from fedcore.tasks.task import Weights
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from statistics import NormalDist
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from fedcore.models.regression.analysis import PooledAnalysis
-    from fedcore.models.regression.likelihoods import Floats
+    from fedcore.models.regression.blocks import Floats
     from fedcore.tasks.task import Weights
 
 _RATIOS = {"logistic": "odds_ratio", "poisson": "rate_ratio", "cox": "hazard_ratio"}
@@ -135,10 +136,13 @@ class FitResults:
         return robust, freedom
 
     def _test_coefficients(self, coefficients: Floats, errors: Floats, freedom: int) -> dict[str, Floats]:
-        from scipy.special import ndtr, ndtri, stdtr, stdtrit
-
         score, tail = -np.abs(coefficients / errors), (1 + self._analysis.confidence) / 2
-        quantile, p = (stdtrit(freedom, tail), stdtr(freedom, score)) if self._model == "linear" else (ndtri(tail), ndtr(score))
+        if self._model == "linear":
+            from scipy.special import stdtr, stdtrit
+
+            quantile, p = stdtrit(freedom, tail), stdtr(freedom, score)
+        else:  # importing scipy takes longer than many a fit
+            quantile, p = NormalDist().inv_cdf(tail), np.array([math.erfc(-one / math.sqrt(2)) / 2 for one in score])
         return {
             "std_error": errors,
             "ci_low": coefficients - quantile * errors,
@@ -148,13 +152,13 @@ class FitResults:
 
     def _test_terms(self, coefficients: Floats, covariance: Floats, freedom: int) -> None:
         """Write a Wald test for each term that has several coefficients."""
-        from scipy.special import fdtrc
-
         rows = []
         for term, own in self._terms.items():
             if len(own) > 1:
                 statistic, size, p = _chi_squared(coefficients, covariance, own, np.diag(covariance))
                 if self._model == "linear" and statistic is not None:
+                    from scipy.special import fdtrc
+
                     statistic /= size
                     p = float(fdtrc(size, freedom, statistic))
                 rows.append([term, statistic, size, p])

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.models.regression.blocks import LazyMatrix, join_columns, row_blocks
 from fedcore.models.regression.features import (
     CONDITIONS,
     compute_numbers,
@@ -31,11 +32,12 @@ from fedcore.tables.statistics.summary import count_holders, identify_people
 from fedcore.tasks.errors import DeclinedError, TableError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     import polars as pl
     from numpy.typing import NDArray
 
+    from fedcore.models.regression.blocks import Matrix, RowIndex
     from fedcore.models.regression.formula import FormulaVariable, Levels, ModelFormula
     from fedcore.tables.categories import Treatment
     from fedcore.tasks.task import DatasetRules
@@ -70,6 +72,8 @@ class CompleteRows:
         within: NDArray[np.bool_] | None = None,
     ) -> None:
         self._formula, self._model, self._limits, self._has_policy = formula, model, limits, has_policy
+        self._design: tuple[Any, LazyMatrix] | None = None
+        """The latest categories, and their design."""
         self.has_intercept = formula.time is None and [] in formula.terms()
         self.is_guarded = has_policy and limits.min_category_count > 1
         """Whether no person may dominate a sum. A site that allows categories of one person has given that up."""
@@ -87,7 +91,10 @@ class CompleteRows:
         self.dropped = int((~is_complete).sum())
         # A comparison of the subset is usually true in all its rows, so it is judged before they are chosen.
         outcomes = {one.expression: self._evaluate(one) for one in (formula.subset.comparisons if formula.subset else ())}
-        self._columns, self.people = {name: values[is_chosen] for name, values in self._columns.items()}, self.people[is_chosen]
+        if not is_chosen.all():
+            self.people = self.people[is_chosen]
+            for name, values in self._columns.items():
+                self._columns[name] = values[is_chosen]
         self.outcome = self._numbers(formula.outcome)
         self.count = len(self.outcome)
         self.time = np.zeros(self.count) if formula.time is None else _merge_times(self._numbers(formula.time))
@@ -95,9 +102,10 @@ class CompleteRows:
         self.predictors = [self._values(variable) for variable in formula.predictors]
         self.levels: Levels = [np.unique(values).tolist() if values.dtype.kind == "U" else None for values in self.predictors]
         """The site's own categories."""
-        cells = self._cells([self._values(variable) for variable in formula.strata])
+        cells = self._stratum = self._cells([self._values(variable) for variable in formula.strata])
         self._strata = np.split(np.argsort(cells, kind="stable"), np.cumsum(np.bincount(cells))[:-1])
-        at_risk = [rows[self.time[rows] >= self.time[rows][self.outcome[rows] == 1].min(initial=np.inf)] for rows in self._strata]
+        timed = [] if formula.time is None else self._strata
+        at_risk = [rows[self.time[rows] >= self.time[rows][self.outcome[rows] == 1].min(initial=np.inf)] for rows in timed]
         self.at_risk = [rows for rows in at_risk if len(rows)]
         """In a Cox model: the indexes of the rows that are at risk at some event, for each stratum that has any."""
         self._check_values(model, MAX_LEVELS if has_policy else MAX_PARAMETERS)
@@ -120,10 +128,13 @@ class CompleteRows:
     def checksum(self, key: bytes) -> int:
         """Return 24 bits that show whether the rows have changed, in any order. Without a secret key, they confirm a guess of the rows."""
         hashes = np.zeros(self.count, np.uint64)  # one for each row, because sorting by all columns takes longer than the fit
-        for values in self._columns.values():
-            for words in np.ascontiguousarray(values).view(f"u{math.gcd(values.itemsize, 8)}").reshape(self.count, -1).T:
-                hashes = (hashes + words + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
-                hashes ^= hashes >> np.uint64(32)
+        for block in row_blocks(self.count):
+            own = hashes[block]
+            for values in self._columns.values():
+                for words in np.ascontiguousarray(values[block]).view(f"u{math.gcd(values.itemsize, 8)}").reshape(len(own), -1).T:
+                    own += words + np.uint64(1)
+                    own *= np.uint64(0x9E3779B97F4A7C15)
+                    own ^= own >> np.uint64(32)
         return int.from_bytes(hmac.digest(key, np.sort(hashes).tobytes(), "sha256")[:3])
 
     def subgroups(self) -> list[tuple[str, NDArray[np.intp]]]:
@@ -132,9 +143,10 @@ class CompleteRows:
         sides = [(name, used[values == side]) for name, values in steps if np.isin(values, (0, 1)).all() for side in (0, 1)]
         return sides + ([("the subset", used), ("the subset", self.left_out)] if len(self.left_out) else [])
 
-    def summed(self, design: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return the design, the outcome and the offset, as float64 of shape (count, parameters + 2). Poisson's offset is the exposure."""
-        return np.column_stack([design, self.outcome, np.exp(self.offset.clip(max=200)) if self._model == "poisson" else self.offset])
+    def summed(self, design: Matrix) -> LazyMatrix:
+        """Return the design, the outcome and the offset, of shape (count, parameters + 2). Poisson's offset is the exposure."""
+        offset = np.exp(self.offset.clip(max=200)) if self._model == "poisson" else self.offset
+        return LazyMatrix(self.count, lambda rows: join_columns(design[rows], self.outcome[rows], offset[rows]))
 
     def codes(self, levels: Any, unknown: Treatment = "error") -> list[NDArray[Any]]:
         """Return the predictors, of shape (count,): float64, or integer indexes into ``levels``, which comes from the coordinator."""
@@ -150,18 +162,26 @@ class CompleteRows:
                 codes.append(self._numbers(variable) if known is None else encode(variable.name, self._compute(variable), known, unknown))
         return codes
 
-    def design(self, levels: Any) -> NDArray[np.float64]:
-        """Return the design matrix for these categories, as float64 of shape (count, parameters), if the thresholds allow it."""
+    def design(self, levels: Any) -> LazyMatrix:
+        """Return the design matrix for these categories, of shape (count, parameters), if the thresholds allow it."""
+        if self._design is not None and self._design[0] == levels:
+            return self._design[1]
         codes = self.codes(levels)
         with _declining():
             parameters = self._formula.parameters(levels)
-        names, design = [one.name for one in parameters], design_matrix([one.factors for one in parameters], codes, self.count)
-        if len(names) > (ratio := self._limits.max_parameter_ratio) * _count_people(self.people):
-            raise DeclinedError(f"too few people for {len(names)} parameters (maxParameterRatio is {ratio:g})")
-        for name, column in zip(names, design.T, strict=True):
-            self._check_spread(name.partition("[")[0], column)
+        factors, numbers = [one.factors for one in parameters], np.arange(self.count, dtype=np.int32)
+        design = LazyMatrix(self.count, lambda rows: design_matrix(factors, [values[rows] for values in codes], len(numbers[rows])))
+        if len(parameters) > (ratio := self._limits.max_parameter_ratio) * _count_people(self.people):
+            raise DeclinedError(f"too few people for {len(parameters)} parameters (maxParameterRatio is {ratio:g})")
+
+        def columns() -> Iterator[tuple[str, NDArray[np.float64]]]:
+            return ((one.name.partition("[")[0], design_matrix([one.factors], codes, self.count)[:, 0]) for one in parameters)
+
+        for name, column in columns():
+            self._check_spread(name, column)
         if self.is_guarded:
-            self._check_dominance(names, design)
+            self._check_dominance(design, columns())
+        self._design = levels, design
         return design
 
     def _choose(self, is_allowed: NDArray[np.bool_]) -> NDArray[np.bool_]:
@@ -181,12 +201,15 @@ class CompleteRows:
         steps = {step.expression: step for variable in variables for step in variable.steps()}
         return [(step.name, self._evaluate(step).clip(-1e100, 1e100)) for step in steps.values()]
 
-    def _check_dominance(self, names: list[str], design: NDArray[np.float64]) -> None:
+    def _check_dominance(self, design: Matrix, columns: Iterable[tuple[str, NDArray[np.float64]]]) -> None:
         """Check the sums that do not depend on coefficients. Intermediate results count too, or adding a known column would hide them."""
-        formula, is_event = self._formula, self._model in {"logistic", "cox"}
-        steps = [values for _, values in self._steps(formula.variables())]
-        strata = [np.bincount(rows, minlength=self.count) for rows in self._strata]
-        ColumnSpace(np.column_stack([self.summed(design), self.offset, *steps, *strata]), self.people).check("the formula's variables")
+        formula, is_event, summed = self._formula, self._model in {"logistic", "cox"}, self.summed(design)
+        others, strata = [self.offset, *(values for _, values in self._steps(formula.variables()))], np.arange(len(self._strata))
+
+        def join(rows: RowIndex) -> NDArray[np.float64]:
+            return join_columns(summed[rows], *(values[rows] for values in others), self._stratum[rows, None] == strata)
+
+        ColumnSpace(LazyMatrix(self.count, join), self.people).check("the formula's variables")
         # The derivatives also sum products of two variables, which leverage does not see.
         subgroups = [
             (name, rows)
@@ -195,9 +218,10 @@ class CompleteRows:
         ]
         sides = [self.outcome == 0, self.outcome == 1] if is_event else [self.outcome != 0]
         outcomes = [(formula.outcome.name, rows) for rows in sides]
-        numbers = [(name, column != 0) for name, column in zip(names, design.T, strict=True) if not np.isin(column, (0, 1)).all()]
-        for (first, rows), (second, others) in itertools.chain(itertools.combinations(subgroups, 2), itertools.product(numbers, outcomes)):
-            if len(both := self.people[rows & others]) and (both == both[0]).all():
+        numbers = ((name, column != 0) for name, column in columns if ((column != 0) & (column != 1)).any())
+        pairs = itertools.chain(itertools.combinations(subgroups, 2), ((number, side) for number in numbers for side in outcomes))
+        for (first, rows), (second, other_rows) in pairs:
+            if (both := rows & other_rows).any() and not (both & (self.people != self.people[both.argmax()])).any():
                 raise DeclinedError(f"{first.partition('[')[0]} and {second} together single out one person")
 
     def _evaluate(self, variable: FormulaVariable) -> NDArray[Any]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedcore.models.categories import encode_categories
+from fedcore.models.regression.blocks import sum_powers
 from fedcore.models.regression.diagnostics import blank_sums, compute_sums
 from fedcore.models.regression.formula import CATEGORY_TABLE
 from fedcore.models.regression.likelihoods import pack
@@ -97,9 +97,12 @@ class RegressionTask:
         rows, salt = self._complete(work.config.get("part")), work.config.get("salt")
         if not isinstance(salt, int):
             raise DeclinedError("the request is malformed")
-        counts = Counter(
-            (index, category) for index, values in enumerate(rows.predictors) if rows.levels[index] for category in values.tolist()
-        )
+        counts = {
+            (index, str(category)): int(count)
+            for index, values in enumerate(rows.predictors)
+            if rows.levels[index]
+            for category, count in zip(*np.unique(values, return_counts=True), strict=True)
+        }
         table = encode_categories(counts, CATEGORY_TABLE, salt)
         is_category = np.array([own is not None for own in (*rows.levels, None)], np.int64)
         return self._reply(rows, table=table, is_category=is_category, is_constant=np.pad(rows.is_constant, [(0, 1), (0, 0)]))
@@ -112,8 +115,8 @@ class RegressionTask:
         """
         del weights
         rows, design = self._complete("fit"), self._site_model(work).design
-        columns = rows.summed(design)
-        return self._reply(rows, sums=columns.sum(0), squares=(columns**2).sum(0))
+        sums, squares = sum_powers(rows.summed(design))
+        return self._reply(rows, sums=sums, squares=squares)
 
     @client_method
     def derivatives(self, weights: Weights, work: Work) -> Weights:
@@ -126,8 +129,7 @@ class RegressionTask:
         If the request names ``diagnostics``, return those sums instead; see `diagnostics.blank_sums`.
         """
         rows, model = self._complete("fit"), self._site_model(work)
-        size = model.design.shape[1]
-        if any(np.shape(weights.get(name, ())) != (size,) for name in ("coefficients", "center")):
+        if any(np.shape(weights.get(name, ())) != (model.size,) for name in ("coefficients", "center")):
             raise DeclinedError("the request is malformed")
         coefficients, center = (np.asarray(weights[name], np.float64) for name in ("coefficients", "center"))
         if "diagnostics" in work.config:

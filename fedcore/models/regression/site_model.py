@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, reduce
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.models.regression.blocks import LazyMatrix, blocks_of, row_blocks, select_rows, sum_groups, with_constant
 from fedcore.models.regression.leverage import ColumnSpace
 from fedcore.models.regression.likelihoods import add_derivatives, cox_derivatives, cox_scores, glm_derivatives, glm_terms
 from fedcore.tasks.errors import DeclinedError
 
 if TYPE_CHECKING:
-    from fedcore.models.regression.likelihoods import Derivatives, Floats
-    from fedcore.models.regression.rows import CompleteRows
+    from collections.abc import Iterator
 
-BLOCK_ROWS = 2048
-"""Rows that are summed at once, so that the intermediate arrays stay in the CPU cache."""
+    from numpy.typing import NDArray
+
+    from fedcore.models.regression.blocks import Floats, Matrix
+    from fedcore.models.regression.likelihoods import Derivatives
+    from fedcore.models.regression.rows import CompleteRows
 
 
 class SiteModel:
@@ -32,23 +35,23 @@ class SiteModel:
     def __init__(self, model: str, rows: CompleteRows, levels: Any) -> None:
         self.name, self.rows, self.levels, self.design = model, rows, levels, rows.design(levels)
         self._space = ColumnSpace(self.design, rows.people) if rows.is_guarded else None
-        self._blocks = [slice(start, start + BLOCK_ROWS) for start in range(0, rows.count, BLOCK_ROWS)]
+        self.size = self.design[:0].shape[1]
+        """The number of parameters."""
 
     def predictor(self, coefficients: Floats, center: Floats) -> Floats:
         """Return the linear predictor with the offset, as float64 of shape (rows,)."""
-        if self._space is not None:
-            return np.asarray(self.rows.offset + self._space.combine(coefficients, center))
-        return np.asarray(self.rows.offset + np.concatenate([(self.design[block] - center) @ coefficients for block in self._blocks]))
+        return np.concatenate([predictor for _, _, predictor in self._blocks(coefficients, center)])
 
     def derivatives(self, coefficients: Floats, center: Floats, time_power: int = 0) -> Derivatives:
         """Return the derivatives at float64 of shape (parameters,). They may overflow, and must pass `check` before they leave."""
         rows = self.rows
         with np.errstate(all="ignore"):
-            predictor = self.predictor(coefficients, center)
             if self.name == "cox":
+                predictor = self.predictor(coefficients, center)
                 return cox_derivatives(self._centered(center), rows.time, rows.outcome, predictor, rows.at_risk, time_power)
-            blocks = (glm_derivatives(self.name, self._centered(center, one), rows.outcome[one], predictor[one]) for one in self._blocks)
-            found, shift = add_derivatives(blocks), self._shift(center)
+            blocks = self._blocks(coefficients, center)
+            found = add_derivatives(glm_derivatives(self.name, columns, rows.outcome[one], predictor) for one, columns, predictor in blocks)
+            shift = self._shift(center)
             return replace(found, gradient=found.gradient @ shift, information=shift.T @ found.information @ shift)
 
     def check(self, derivatives: Derivatives) -> None:
@@ -66,33 +69,54 @@ class SiteModel:
         rows, people = self.rows, self.rows.people
         predictor, columns, shift = self.predictor(coefficients, center), self._centered(center), self._shift(center)
         if self.name == "cox":
-            scores = cox_scores(columns, rows.time, rows.outcome, predictor, rows.at_risk)
+            scores: Matrix = cox_scores(columns, rows.time, rows.outcome, predictor, rows.at_risk)
         else:
-            scores = columns * glm_terms(self.name, rows.outcome, predictor)[1][:, None]
-        if not (np.abs(scores) < 1e140).all():
+            residuals = glm_terms(self.name, rows.outcome, predictor)[1]
+            scores = LazyMatrix(rows.count, lambda block: columns[block] * residuals[block, None])
+        if not all((np.abs(block) < 1e140).all() for block in blocks_of(scores)):
             raise DeclinedError("the scores overflow")
         if standard_errors == "clustered":
-            people, owners = np.unique(people, return_inverse=True)
-            scores = np.column_stack([np.bincount(owners, column) for column in scores.T])
+            people, scores = _sum_by_person(scores, people)
         if rows.is_guarded:
             ColumnSpace(scores, people).check("the robust standard errors")
-        return shift.T @ (scores.T @ scores) @ shift, len(scores)
+        return shift.T @ reduce(np.add, (block.T @ block for block in blocks_of(scores))) @ shift, len(scores)
 
     @cached_property
     def _space_at_risk(self) -> ColumnSpace:
         used = np.concatenate(self.rows.at_risk)
-        return ColumnSpace(self.design[used], self.rows.people[used])
+        return ColumnSpace(select_rows(self.design, used), self.rows.people[used])
+
+    def _blocks(self, coefficients: Floats, center: Floats) -> Iterator[tuple[slice, Floats, Floats]]:
+        """Yield each block of rows with its centered columns, of which the last is constant, and its linear predictor."""
+        for block in row_blocks(self.rows.count):
+            columns = with_constant(self.design[block], self._own_center(center))
+            combined = columns[:, :-1] @ coefficients if self._space is None else self._space.combine(columns, coefficients, center)
+            yield block, columns, self.rows.offset[block] + combined
 
     def _own_center(self, center: Floats) -> Floats:
         """Return what is subtracted from the rows. A huge center would round a column to a step, so a site shifts the sums instead."""
         return center if self._space is None else self._space.means
 
-    def _centered(self, center: Floats, block: slice = slice(None)) -> Floats:
+    def _centered(self, center: Floats) -> LazyMatrix:
         """Return the columns to sum. Except in a Cox model, the last is constant."""
-        columns = self.design[block] - self._own_center(center)
-        return columns if self.name == "cox" else np.column_stack([columns, np.ones(len(columns))])
+        subtract, own = np.subtract if self.name == "cox" else with_constant, self._own_center(center)
+        return LazyMatrix(self.rows.count, lambda block: subtract(self.design[block], own))
 
     def _shift(self, center: Floats) -> Floats:
         """Return the matrix that turns sums of `_centered` into those of the design minus the center."""
         identity = np.eye(len(center))
         return identity if self.name == "cox" else np.vstack([identity, self._own_center(center) - center])
+
+
+def _sum_by_person(matrix: Matrix, people: NDArray[np.int64]) -> tuple[NDArray[np.int64], LazyMatrix]:
+    """Return the distinct people, and a matrix with the sum of the rows of each. It can only be indexed by slices."""
+    distinct, owners = np.unique(people, return_inverse=True)
+    order = np.argsort(owners, kind="stable")
+    owners = owners[order]
+
+    def add_up(block: slice) -> Floats:
+        first, stop, _ = block.indices(len(distinct))
+        own = slice(*np.searchsorted(owners, [first, stop]))
+        return sum_groups(select_rows(matrix, order[own]), owners[own] - first, stop - first)
+
+    return distinct, LazyMatrix(len(distinct), add_up)

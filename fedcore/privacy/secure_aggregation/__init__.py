@@ -13,6 +13,8 @@ agree       signs the list of included members, at most one list per round      
 open        checks the signatures, and reveals the shares that the list allows      unmasks the sum
 =========== ======================================================================= ==============================
 
+If no member has dropped out, "agree" and "open" are one step.
+
 With more than 32 workers, this runs separately in each group (`fedcore.protocol.groups`). Loss and metrics are aggregated in the "share"
 step (`metrics`).
 

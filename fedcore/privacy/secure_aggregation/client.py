@@ -8,7 +8,7 @@ import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.files.slots import TwoSlotFile
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, needs_rollback
@@ -86,13 +86,13 @@ class SecureAggregationClient(Protection):
         """The members whose updates were in the last sum."""
         folder = state_dir / _FOLDER
         folder.mkdir(mode=0o700, exist_ok=True)
-        self._state = folder / "masked-sums.json"
         try:
             key_file = options.site_key or folder / "identity.key"
             if options.site_key is None:
                 create_site_key(key_file)
             key, roster = read_site_key(key_file), None if options.roster is None else _read_roster(options.roster)
-            state = MemberState.model_validate_json(self._state.read_bytes()) if self._state.exists() else MemberState()
+            self._state = TwoSlotFile(folder / "masked-sums")
+            state = MemberState.model_validate_json(self._state.line or "{}")
         except (OSError, ValueError) as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, str(error))) from error
         # A worker that distrusts the coordinator ignores the run ID here, so that claiming a new run does not erase its history of sums.
@@ -197,8 +197,8 @@ class SecureAggregationClient(Protection):
 
     def answer(self, order: TaskOrder) -> Contribution:
         """Carry out a step of the protocol."""
-        if order.sum is None or order.base is None:
-            raise WorkerExitError(ExitStatus(ExitReason.INVALID, "an order of secure aggregation must name its step"))
+        if order.sum is None or order.base is None or (order.sum.step is SumStep.SHARE and order.sum.cohort is None):
+            raise WorkerExitError(ExitStatus(ExitReason.INVALID, "an order of secure aggregation must name its step and its members"))
         if order.sum.step is not SumStep.UPLOAD:
             return Contribution(UpdateReport(base=order.base.id, sum=self._answer(order.sum)))
         if self._sealed is None or self._sealed[0] != (order.round, order.base.id):  # the update was lost with an earlier process
@@ -211,25 +211,29 @@ class SecureAggregationClient(Protection):
             log_event("shares_invalid", at="warning", round=order.round, error=str(error))
             complaints = {index: hash_share(order.sum.encrypted_shares.get(index, "")) for index in error.senders}
             return Contribution(UpdateReport(base=order.base.id, sum=SumAnswer(complaints=complaints)))
-        self._history.add_epochs(self._model_sha256, self._trained_epochs)
-        answer = SumAnswer(cohort=order.sum.cohort.digest, exponents=exponents)
+        if self._epochs[0] < self._epochs[1]:  # otherwise the terms leave no choice
+            self._history.add_epochs(self._model_sha256, self._trained_epochs)
+        answer = SumAnswer(cohort=self._member.cohort.digest, exponents=exponents)
         return Contribution(report.model_copy(update={"sum": answer}), update.mask(exponents, masks))
 
     def _answer(self, order: SumOrder) -> SumAnswer:
         if not self._member.has_keys:
             return SumAnswer(unable=True)
-        if order.counted:
-            self._warn_of_difference(order)
         with _exit_on_violation():
+            if order.counted:
+                self._warn_of_difference(order)
             match order.step:
                 case SumStep.SHARE:
+                    assert order.cohort is not None
                     encrypted_shares, signature = self._member.share(order.cohort)
                     self._compare_code(order.cohort)
                     masked = self._mask_metrics(order)
                     statistics = {name: masked.pop(name) for name in list(masked) if name.startswith(STATISTIC)}
                     return SumAnswer(encrypted_shares=encrypted_shares, shares_signature=signature, metrics=masked, statistics=statistics)
                 case SumStep.AGREE:
-                    return SumAnswer(signature=self._member.agree(order.counted))
+                    signature = self._member.agree(order.counted)
+                    shares = self._member.open_complete(order.counted, order.encrypted_shares) if order.encrypted_shares else None
+                    return SumAnswer(signature=signature, shares=shares)
                 case _:
                     return SumAnswer(shares=self._member.open(order.counted, order.signatures, order.encrypted_shares))
 
@@ -255,11 +259,11 @@ class SecureAggregationClient(Protection):
                 "the difference between sums with nearly the same workers reveals their updates; spec.privacy, or a quorum of all "
                 "workers, prevents that"
             )
-            log_event("cohort_changed", round=order.cohort.context.round, workers=",".join(map(str, sorted(differing))), hint=hint)
+            workers = ",".join(map(str, sorted(differing)))
+            log_event("cohort_changed", round=self._member.cohort.context.round, workers=workers, hint=hint)
 
     def _save(self, state: MemberState) -> None:
-        write_atomically(self._state, state.model_dump_json(), mode=0o600)
-        sync_directory(self._state.parent)
+        self._state.write(state.model_dump_json().encode())
 
 
 def _name_metrics(report: UpdateReport) -> tuple[dict[str, tuple[float, int] | Statistic], dict[str, int]]:

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from fedcore._util.files.scratch import ScratchBuffer
 from fedcore.aggregation.codecs.codec import Codec, SealedUpdate
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.aggregation.tensors.validation import MAX_GROWTH_BITS, Checked, Rejected
-from fedcore.privacy.secure_aggregation.ring import DIGIT_BITS, DIGIT_MASK, carry, pack
+from fedcore.privacy.secure_aggregation.ring import DIGIT_BITS, DIGIT_MASK, pack, pack_digits
 from fedcore.protocol.cohort import NO_CHANGE
 from fedcore.protocol.reasons import Rejection
 
@@ -42,8 +43,10 @@ COUNTER_BITS = 6
 """Number of high bits of an exact element that serve as a counter. It counts the members that kept an infinity or NaN of the global model
 at this position.
 """
-_HEADROOM_BITS = 29 + 5 + 1 + COUNTER_BITS
-"""Spare bits of an exact element: for the weight, the sum over a group's 32 members, the sign, and the counter."""
+_CONSTANT = 1 << (DIGIT_BITS - COUNTER_BITS)
+"""The last digit of an element that stands for an infinity or NaN."""
+_WEIGHT_BITS, _HEADROOM_BITS = 29, 5 + 1 + COUNTER_BITS
+"""Spare bits of an exact element: for the weight; and for the sum over a group's 32 members, the sign, and the counter."""
 SCALED_HEADROOM_BITS = 5 + 1 + 1
 """Spare bits of a scaled word: for the sum over a group's members, the sign, and one bit to detect sums that valid updates cannot produce.
 """
@@ -54,10 +57,13 @@ def lowest_bit(dtype: Dtype) -> int:
     return 1 - dtype.bias - dtype.mantissa_bits if dtype.kind is DtypeKind.FLOAT else 0
 
 
-def exact_digits(dtype: Dtype) -> int:
-    """Return the number of 32-bit words in an exact element: 10 for float32, 67 for float64, 4 for int64."""
+def exact_digits(dtype: Dtype, *, is_summed: bool = False) -> int:
+    """Return the number of 32-bit words in an exact element: 10 for float32, 67 for float64, 4 for int64.
+
+    A sum of int64 has no weights, and takes 3. With 2, its overflow would go unnoticed.
+    """
     bits = dtype.bias + 1 - lowest_bit(dtype) if dtype.kind is DtypeKind.FLOAT else 8 * dtype.size
-    return -(-(bits + _HEADROOM_BITS) // DIGIT_BITS)
+    return -(-(bits + (0 if is_summed and dtype.code == "I64" else _WEIGHT_BITS) + _HEADROOM_BITS) // DIGIT_BITS)
 
 
 class UploadSection(NamedTuple):
@@ -89,10 +95,11 @@ class UploadSection(NamedTuple):
         return self.first_byte + start * self.digits * self.width // 8
 
     def pack(self, words: Words, out: memoryview) -> None:
-        """Propagate the carries of uint64 ``words`` of shape (values * digits,) in place, and write them to the start of ``out``."""
+        """Write uint64 ``words`` of shape (values * digits,) to the start of ``out``. Their carries may be propagated in place."""
         if self.scale is None:
-            carry(words.view(np.int64).reshape(-1, self.digits))
-        pack(words, self.width, out)
+            pack_digits(words, self.digits, out)
+        else:
+            pack(words, self.width, out)
 
 
 class UploadFormat:
@@ -119,7 +126,8 @@ class UploadFormat:
         self.words = self.size_bytes = self.scales = 0
         for position, tensor in enumerate(layout.tensors):
             if tensor.values:
-                section = UploadSection(position, tensor, DIGIT_BITS, exact_digits(dtype_of(tensor)), None, self.words, self.size_bytes)
+                digits = exact_digits(dtype_of(tensor), is_summed=layout.is_summed(tensor))
+                section = UploadSection(position, tensor, DIGIT_BITS, digits, None, self.words, self.size_bytes)
                 if position in scaled:
                     section = section._replace(width=encoding.width, digits=1, scale=self.scales)
                 self.sections.append(section)
@@ -156,7 +164,7 @@ class EncodedUpdate(SealedUpdate):
 
     def mask(self, exponents: Sequence[int], masks: Masks) -> memoryview:
         """Return the body of the upload. ``exponents`` are the largest ones among the members."""
-        body = np.empty(self._upload.size_bytes, np.uint8).data
+        body = ScratchBuffer(self._upload.size_bytes)
         for section in self._upload.sections:
             dtype = dtype_of(section.tensor)
             weight = 1 if self._update.base.layout.is_summed(section.tensor) else self._update.samples
@@ -168,16 +176,19 @@ class EncodedUpdate(SealedUpdate):
                     old = self._update.base.view(section.tensor, start, count)
                     words = _scaled_words(dtype, old, new, weight, exponents[section.scale], section.width)
                 masks.apply(words, section.width)
-                section.pack(words, body[section.byte_offset(start) :])
-        return body
+                section.pack(words, body.next_piece(section.byte_offset(start + count) - section.byte_offset(start)))
+        return body.finish()
 
 
 def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     """Return the weighted values in units of the dtype's lowest bit, as signed digits whose carries are not propagated."""
     if dtype.code == "I64":  # sums and histograms; the high half carries the sign
         integers, words = raw.view(dtype.native), np.zeros((raw.size, digits), np.int64)
-        words[:, 0], words[:, 1] = (integers & DIGIT_MASK) * weight, (integers >> DIGIT_BITS) * weight
-        return words.ravel().view(np.uint64)
+        np.bitwise_and(integers, DIGIT_MASK, out=words[:, 0])
+        np.right_shift(integers, DIGIT_BITS, out=words[:, 1])
+        return (words if weight == 1 else words * weight).ravel().view(np.uint64)
+    if kernels is not None and dtype.kind is DtypeKind.FLOAT:
+        return kernels.exact_terms(raw, dtype.mantissa_bits, weight, digits, _CONSTANT)
     rows, constant = np.arange(raw.size), np.zeros(raw.size, np.bool_)
     magnitude, shift = dtype.magnitudes(raw).astype(np.uint64), np.zeros(raw.size, np.uint64)
     if dtype.kind is DtypeKind.FLOAT:
@@ -192,7 +203,7 @@ def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     words = np.zeros((raw.size, digits + 1), np.int64)
     for column, piece in enumerate((magnitude << bits, magnitude >> (32 - bits), magnitude >> 32 >> (32 - bits))):
         words[rows, columns + column] = (piece & DIGIT_MASK).astype(np.int64) * factor
-    words[constant, digits - 1] = 1 << (DIGIT_BITS - COUNTER_BITS)
+    words[constant, digits - 1] = _CONSTANT
     return words[:, :digits].ravel().view(np.uint64)
 
 
@@ -254,7 +265,7 @@ class SecureCodec(Codec):
                 return Rejected(Rejection.OUT_OF_RANGE, detail)
             if is_trained(layout, tensor):
                 squares += own_squares
-                if encoding.max_norm is None and _has_diverged(update, tensor, largest):
+                if encoding.max_norm is None and _has_diverged(update, section, largest):
                     detail = f"tensor {tensor.name!r} has a value far from the global model; has training diverged?"
                     return Rejected(Rejection.OUT_OF_RANGE, detail)
             if section.scale is not None:
@@ -297,9 +308,13 @@ def _peak(values: NDArray[np.floating]) -> float:
     return float(np.maximum(values.max(), -values.min()))
 
 
-def _has_diverged(update: Update, tensor: Tensor, largest_delta: float) -> bool:
+def _has_diverged(update: Update, section: UploadSection, largest_delta: float) -> bool:
     """Apply the limit that `UpdateValidator` applies to updates that the coordinator can read."""
     if largest_delta < 2.0**MAX_GROWTH_BITS:
         return False
-    old, new = (_peak(dtype_of(tensor).doubles(model.view(tensor, 0, tensor.values))[0]) for model in (update.base, update.weights))
+    tensor, dtype = section.tensor, dtype_of(section.tensor)
+    old, new = (
+        _peak(np.array([_peak(dtype.doubles(model.view(tensor, *chunk))[0]) for chunk in section.chunks()]))
+        for model in (update.base, update.weights)
+    )
     return math.isfinite(old) and math.frexp(new)[1] > max(math.frexp(old)[1], 0) + MAX_GROWTH_BITS

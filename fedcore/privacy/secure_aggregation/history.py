@@ -60,12 +60,12 @@ class SumHistory:
         self._append({self._key(base, _EPOCHS): repr(epochs)})
 
     def _get(self, key: str) -> str:
-        if key not in self._entries and self._path is not None and self._path.exists():
+        if key not in self._entries and self._path is not None and _size(self._path) > self._read_bytes:
             with self._path.open("rb") as file:
                 file.seek(self._read_bytes)
-                complete = file.read().rpartition(_END.encode())[0]
+                complete = b"".join(file.read().rpartition(_END.encode())[:2])
             self._read_bytes += len(complete)
-            for found, value in _LINE.findall(complete.decode("ascii", "replace") + _END):
+            for found, value in _LINE.findall(complete.decode("ascii", "replace")):
                 self._entries.setdefault(found, value)
         return self._entries.get(key, "")
 
@@ -78,3 +78,10 @@ class SumHistory:
 
     def _key(self, base: str, what: str) -> str:
         return hashlib.sha256(f"{self._scope}\n{base}\n{what}".encode()).hexdigest()[:32]
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fedcore.privacy.secure_aggregation.shamir import PRIME
 
 KEY_BYTES = 32
+_ANY_KEY = X25519PrivateKey.from_private_bytes(bytes(KEY_BYTES))
 _NONCE = bytes(12)
 """A fixed nonce is safe because each key encrypts only one message."""
 
@@ -80,7 +81,7 @@ class Secret:
 def is_weak(public: str) -> bool:
     """Return whether a public key is a low-order point."""
     try:
-        Secret(bytes(KEY_BYTES)).common(public, "")
+        _ANY_KEY.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(public)))
     except ValueError:
         return True
     return False

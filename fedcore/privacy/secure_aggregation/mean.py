@@ -13,6 +13,7 @@ from fedcore.aggregation.exact_mean import ExactMean, MeanPiece
 from fedcore.aggregation.exact_sum import SumState
 from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError
+from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.model_file import UpdateFile, VersionWriter, memory_reader
 from fedcore.aggregation.tensors.validation import read_exactly
 from fedcore.aggregation.transforms.similarity import compare_updates
@@ -63,9 +64,7 @@ class MaskedMean:
     groups : iterable of WorkerGroup
         The groups of the round.
     workspace : Workspace
-        Provides the threads.
-    total : bool
-        Compute the sum instead: each update counts once, regardless of its sample count.
+        Provides the threads and the memory. An earlier mean with the same workspace must not be used anymore.
 
     Attributes
     ----------
@@ -83,6 +82,8 @@ class MaskedMean:
         self._chunks = [(section, *chunk) for section in self._upload.sections for chunk in section.chunks()]
         self._group_of = {index: group.number for group in groups for index in group.organisations}
         self._workspace = workspace
+        numbers = sorted(set(self._group_of.values()))
+        self._memory = dict(zip(numbers, workspace.sums([-(-self._upload.words // BLOCK_VALUES)] * len(numbers)), strict=True))
         self._sums: dict[int, Words] = {}
         self._exponents: dict[int, Sequence[int]] = {}
         self._names: dict[int, str] = {}
@@ -99,7 +100,8 @@ class MaskedMean:
         """Add uploads, each given by its group, its file and its offset in that file."""
         for group, _, _ in sources:
             if group not in self._sums:
-                self._sums[group] = np.zeros(self._upload.words, np.uint64)
+                self._sums[group] = self._memory[group].reshape(-1)[: self._upload.words].view(np.uint64)
+                self._sums[group].fill(0)
 
         def add_chunks(chunks: Sequence[tuple[UploadSection, int, int]]) -> None:
             memory = memoryview(bytearray(8 * CHUNK_WORDS))
@@ -199,7 +201,7 @@ class MaskedMean:
             for part in mean.parts[section.tensor.name]:
                 for group in groups:
                     words = self._sums[group][section.word_range(part.start, part.stop - part.start)]
-                    state = _exact_sums(dtype, words.view(np.int64).reshape(-1, section.digits))
+                    state = _exact_sums(dtype, words.reshape(-1, section.digits))
                     if state.constants.size and not self._has_constants(section, part.start, state.constants):
                         raise _invalid(section)
                     part.sum.merge(state)
@@ -240,11 +242,14 @@ def _times_power_of_two(values: NDArray[np.float64], exponent: int) -> NDArray[n
     return values * math.ldexp(1.0, exponent) if abs(exponent) < 1000 else np.ldexp(values, exponent)  # the first is faster
 
 
-def _exact_sums(dtype: Dtype, words: NDArray[np.int64]) -> SumState:
+def _exact_sums(dtype: Dtype, words: Words) -> SumState:
     """Convert unmasked exact elements, given as digits of shape (values, digits)."""
-    blocks = -(-len(words) // BLOCK_VALUES)
-    digits = np.zeros((blocks * BLOCK_VALUES, words.shape[1]), np.int64)
-    digits[: len(words)] = words
+    integers, units, wide = _narrow(dtype, words)
+    if not wide.size:
+        return SumState(integers, units, wide, wide, integers[:0], wide)
+    rows = (wide[:, None] * BLOCK_VALUES + np.arange(BLOCK_VALUES)).ravel()
+    digits = words.view(np.int64).take(rows, axis=0, mode="clip")
+    digits[rows >= len(words)] = 0
     carry(digits)
     half = 1 << (DIGIT_BITS - COUNTER_BITS - 1)
     counter, top = np.divmod(digits[:, -1] + half, 2 * half)
@@ -253,20 +258,23 @@ def _exact_sums(dtype: Dtype, words: NDArray[np.int64]) -> SumState:
     digits *= signs
     carry(digits)
     digits *= signs
-    integers = np.zeros((0 if dtype.code == "F64" else blocks, BLOCK_VALUES), np.int64)
-    if dtype.kind is not DtypeKind.FLOAT and not digits[:, 2:].any() and np.abs(digits[:, 1]).max() < 2**29:  # much faster than planes
-        integers.reshape(-1)[:] = digits[:, 0] + (digits[:, 1] << DIGIT_BITS)
-        digits.fill(0)
     used = np.flatnonzero(digits.any(axis=0))
     first_plane, shift = divmod(lowest_bit(dtype), DIGIT_BITS)
-    return SumState(
-        integers,
-        np.zeros(blocks, np.int64),
-        np.repeat(used + first_plane, blocks),
-        np.tile(np.arange(blocks), used.size),
-        (digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES),
-        np.flatnonzero(counter % 2**COUNTER_BITS),
-    )
+    planes, blocks = np.repeat(used + first_plane, wide.size), np.tile(wide, used.size)
+    constants = rows[counter % 2**COUNTER_BITS != 0]
+    return SumState(integers, units, planes, blocks, (digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES), constants)
+
+
+def _narrow(dtype: Dtype, words: Words) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64]]:
+    """Return the integers and units of `SumState` for the blocks that fit in 64 bits, and the indices of the others, which are slower."""
+    blocks, is_float = -(-len(words) // BLOCK_VALUES), dtype.kind is DtypeKind.FLOAT
+    integers, shifts = np.zeros((0 if dtype.code == "F64" else blocks, BLOCK_VALUES), np.int64), np.zeros(blocks, np.int64)
+    if kernels is None or dtype.code == "F64":
+        return integers, shifts, np.arange(blocks)
+    # Larger floats take the other path, which notices a mean that overflows.
+    max_bits = min(DIGIT_BITS * (words.shape[1] - 1), dtype.bias - lowest_bit(dtype) if is_float else 64)
+    wide = kernels.narrow(words, max_bits if is_float else 0, max_bits, integers, shifts)
+    return integers, shifts + lowest_bit(dtype), wide.astype(np.int64)
 
 
 def _invalid(section: UploadSection) -> InvalidResultError:

@@ -226,7 +226,7 @@ class Member:
         Call it after `share`. A metric is left out if its holders are too few to hide it or are not the `required_members`, or if its
         bins are too fine.
         """
-        cohort, masked = self._cohort, {}
+        cohort, masked = self.cohort, {}
         sums: dict[str, tuple[int, ...]] = {}
         for name, what in sorted(name_sums(metrics).items(), key=lambda item: -len(holders.get(item[0], ()))):
             among, own = tuple(sorted(set(holders.get(name, ())))), metrics[name]
@@ -251,7 +251,7 @@ class Member:
         Each site checks only its own count. The masks depend on all counts, so they cancel only if every holder was told the same.
         """
         counts = [binning.eval_samples.get(index, 0) for index in holders]
-        sites = self._trust.organizations(self._cohort.by_index[index] for index in holders)
+        sites = self._trust.organizations(self.cohort.by_index[index] for index in holders)
         most = choose_bins((site, count) for site, count in zip(sites, counts, strict=True) if site != ORGANIZER)
         bins = binning.bins.get(name, 0)
         return bins in BIN_COUNTS and bins <= most and binning.eval_samples.get(self._index, 0) <= binning.own_samples
@@ -278,17 +278,17 @@ class Member:
         if invalid := [index for index, content in received.items() if content is None or len(content.exponents) != len(own)]:
             raise InvalidSharesError(invalid)
         exponents = tuple(map(max, zip(own, *(content.exponents for content in received.values() if content), strict=True)))
-        purpose = self._cohort.mask_purpose(exponents)
+        purpose = self.cohort.mask_purpose(exponents)
         added, subtracted = self._by_sign({one.index: self._common("pair", one, purpose) for one in self._others})
         return exponents, Masks([self._secret("own").derive(purpose), *added], subtracted)
 
     def included(self, counted: Collection[int]) -> list[int]:
         """Return the members among the workers that the coordinator says it has counted."""
-        return sorted(self._cohort.by_index.keys() & counted)
+        return sorted(self.cohort.by_index.keys() & counted)
 
     def agree(self, counted: Collection[int]) -> str:
         """Sign the list of members whose updates are included. At most one list is ever signed per round."""
-        cohort = self._cohort
+        cohort = self.cohort
         text = cohort.counted_text(counted).decode()
         if text != self._state.signed:
             self._refuse_round(cohort.context)
@@ -319,13 +319,25 @@ class Member:
         encrypted_shares : mapping
             The encrypted shares that the other members sent to this one, by index.
         """
-        cohort = self._cohort
+        cohort = self.cohort
         text = cohort.counted_text(counted)
         valid = [one for one in cohort.members if is_signed(one.signer, signatures.get(one.index, ""), text)]
         if len(valid) < cohort.threshold:
             raise ProtocolViolationError(
                 Violation.UNSIGNED_SUM, f"{len(valid)} members have signed the list of included members; {cohort.threshold} are required"
             )
+        return self._reveal(counted, encrypted_shares)
+
+    def open_complete(self, counted: Collection[int], encrypted_shares: Mapping[int, str]) -> dict[int, str] | None:
+        """Do what `open` does without waiting for signatures, if the sum includes all members. Otherwise return None.
+
+        Signatures keep the coordinator from collecting both secrets of a member. A complete sum reveals no share of a pairwise key, and
+        this worker signs its list first. So if enough others sign a shorter list, too few are left to reveal the self-mask of a member
+        that it omits.
+        """
+        return self._reveal(counted, encrypted_shares) if self.cohort.by_index.keys() <= set(counted) else None
+
+    def _reveal(self, counted: Collection[int], encrypted_shares: Mapping[int, str]) -> dict[int, str]:
         self.agree(counted)  # the others may have reached the threshold before this worker was asked
         pair, own = self._shares
         received = {one.index: self._receive(one, encrypted_shares) for one in self._others}
@@ -355,7 +367,7 @@ class Member:
 
     def _count(self, indexes: Collection[int]) -> int:
         """Return the number of organizations among these members."""
-        return len(set(self._trust.organizations(one for one in self._cohort.members if one.index in indexes)))
+        return len(set(self._trust.organizations(one for one in self.cohort.members if one.index in indexes)))
 
     def _check(self, cohort: SumCohort) -> None:
         trust, members, own = self._trust, cohort.members, cohort.by_index.get(self._index)
@@ -368,7 +380,7 @@ class Member:
         for one in members:
             if trust.roster is not None and trust.roster.get(one.index) not in {one.signer, ORGANIZER}:
                 raise ProtocolViolationError(Violation.UNKNOWN_KEY, f"the roster has a different key for worker-{one.index}, or none")
-            if not is_signed(one.signer, one.signature, one.text(cohort.context)):
+            if one is not own and not is_signed(one.signer, one.signature, one.text(cohort.context)):
                 raise ProtocolViolationError(
                     Violation.UNKNOWN_KEY, f"the keys of worker-{one.index} are not signed by its organization for this sum and these terms"
                 )
@@ -405,14 +417,15 @@ class Member:
     # -- secrets ---------------------------------------------------------------------------------------------------------------------------
 
     @property
-    def _cohort(self) -> SumCohort:
+    def cohort(self) -> SumCohort:
+        """The member list that `share` has checked."""
         if self._state.cohort is None:
             raise ProtocolViolationError(Violation.OLD_COHORT, "there is no member list for the latest keys of this worker")
         return self._state.cohort
 
     @property
     def _others(self) -> list[KeyOffer]:
-        return [one for one in self._cohort.members if one.index != self._index]
+        return [one for one in self.cohort.members if one.index != self._index]
 
     @property
     def _scales(self) -> bytes:
@@ -436,7 +449,7 @@ class Member:
     @property
     def _shares(self) -> tuple[dict[int, int], dict[int, int]]:
         """The shares of the secrets ``pair`` and ``own`` for all members, by index."""
-        cohort, root = self._cohort, bytes.fromhex(self._state.root)
+        cohort, root = self.cohort, bytes.fromhex(self._state.root)
         pair, own = (
             split(self._secret(purpose).number, coefficients(root, f"{purpose} share", cohort.threshold - 1), cohort.by_index)
             for purpose in ("pair", "own")
@@ -444,7 +457,7 @@ class Member:
         return pair, own
 
     def _share_key(self, other: KeyOffer, sender: int, receiver: int) -> bytes:
-        return self._common("encryption", other, f"encryption {self._cohort.digest} {sender} {receiver}")
+        return self._common("encryption", other, f"encryption {self.cohort.digest} {sender} {receiver}")
 
     def _common(self, kind: Literal["pair", "encryption"], other: KeyOffer, purpose: str) -> bytes:
         try:

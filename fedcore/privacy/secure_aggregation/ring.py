@@ -33,10 +33,20 @@ def pack(words: Words, width: int, out: memoryview) -> None:
         packed[:] = words
 
 
+def pack_digits(words: Words, digits: int, out: memoryview) -> None:
+    """Propagate the carries of elements, given as uint64 ``words`` of shape (n * digits,), and write them to the start of ``out``."""
+    packed = np.frombuffer(out, _PACKED[DIGIT_BITS], words.size)
+    if kernels is not None:
+        kernels.pack_digits(words, digits, packed)
+        return
+    carry(words.view(np.int64).reshape(-1, digits))
+    packed[:] = words
+
+
 def add_packed(words: Words, body: memoryview, width: int, *, subtract: bool = False) -> None:
     """Add the first n packed words of ``body`` to ``words``, a contiguous uint64 array of shape (n,), in place, or subtract them."""
     packed = np.frombuffer(body, np.uint8, words.size * width // 8)
-    if width == 40 and kernels is not None:
+    if width < 64 and kernels is not None:
         kernels.add_elements(words, packed, subtract=subtract)
         return
     # Eight bytes are read at a stride of five. The three extra bytes belong to the next word and land in the ignored bits.

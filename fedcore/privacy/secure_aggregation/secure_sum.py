@@ -15,6 +15,8 @@ AGREE   when enough members have signed the list             waits for them to r
 OPEN    when enough members have revealed their shares       as above
 ======= ==================================================== ===================================================================
 
+If the sum includes all members, they reveal their shares along with their signatures, and OPEN has nothing left to wait for.
+
 A member that cannot use an encrypted share answers UPLOAD with a complaint, and drops out of this attempt. Shares are signed, so the
 coordinator can tell a faulty sender from damage in transit, after which it asks again.
 
@@ -177,8 +179,13 @@ class SecureSum:
 
     @property
     def _answered(self) -> Collection[int]:
-        answers: list[Collection[int]] = [self.encrypted_shares, self.uploaded, self.signatures, self.shares]
-        return dict(zip(SumStep, answers, strict=True))[self.step]
+        match self.step:
+            case SumStep.SHARE:
+                return self.encrypted_shares
+            case SumStep.UPLOAD:
+                return self.uploaded
+            case step:
+                return self.signatures if step is SumStep.AGREE else self.shares
 
     @property
     def missing(self) -> set[int]:
@@ -196,10 +203,11 @@ class SecureSum:
             for sender in part.among(self.encrypted_shares)
             if index in self.encrypted_shares[sender]
         }
+        is_complete = len(part.among(self.counted)) == len(part.cohort.members)
         return SumOrder(
             step=step,
-            cohort=part.cohort,
-            encrypted_shares=encrypted_shares if step in {SumStep.UPLOAD, SumStep.OPEN} else {},
+            cohort=part.cohort if step is SumStep.SHARE else None,
+            encrypted_shares=encrypted_shares if step in {SumStep.UPLOAD, SumStep.OPEN} or is_complete else {},
             counted=part.among(self.counted),
             signatures={one: self.signatures[one] for one in part.among(self.signatures)} if step is SumStep.OPEN else {},
             holders={name: tuple(holders) for name, holders in part.metric_weights.items()} if step is SumStep.SHARE else {},
@@ -222,13 +230,16 @@ class SecureSum:
                 self._take_complaints(index, {sender: digest for sender, digest in answer.complaints.items() if sender in others})
             elif step is SumStep.AGREE and answer.signature is not None:
                 self.signatures[index] = answer.signature
-            elif step is SumStep.OPEN and answer.shares is not None:
-                self.shares[index] = answer.shares
-                if part.group.number not in self.opened:
-                    with suppress(UnmaskingError):  # too few, or one is wrong
-                        self.recover_masks(part)
-                        self.opened.append(part.group.number)
+            if answer.shares is not None and (step is SumStep.OPEN or index in self.signatures):
+                self._take_revealed(part, index, answer.shares)
         return self._is_over(step)
+
+    def _take_revealed(self, part: GroupSum, index: int, shares: dict[int, str]) -> None:
+        self.shares[index] = shares
+        if part.group.number not in self.opened:
+            with suppress(UnmaskingError):  # too few, or one is wrong
+                self.recover_masks(part)
+                self.opened.append(part.group.number)
 
     def _take_shares(self, part: GroupSum, index: int, encrypted_shares: dict[int, str], answer: SumAnswer) -> None:
         if is_signed(part.cohort.by_index[index].signer, answer.shares_signature, part.cohort.shares_text(index, encrypted_shares)):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 
+from fedcore._util.files.scratch import in_pieces
 from fedcore._util.files.sync import sync_file
 from fedcore.aggregation.tensors.request import REQUEST
 from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -57,7 +58,12 @@ def audit_time() -> str:
 
 def describe_bytes(body: memoryview | None) -> dict[str, Any]:
     """Return the length and SHA-256 of a body, if there is one."""
-    return {} if body is None else {"bytes": body.nbytes, "sha256": hashlib.sha256(body).hexdigest()}
+    if body is None:
+        return {}
+    digest = hashlib.sha256()
+    for piece in in_pieces(body):
+        digest.update(piece)
+    return {"bytes": body.nbytes, "sha256": digest.hexdigest()}
 
 
 def describe_arrays(body: memoryview | None) -> dict[str, Any]:

@@ -7,12 +7,13 @@ of answers, whatever the coordinator says about runs and restarts.
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-import xxhash
 from pydantic import BaseModel
 
-from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore._util.files.checksums import checksum_buffer, dump_checked, load_checked
+from fedcore._util.files.scratch import in_pieces
 from fedcore._util.files.sync import append_durably, sync_directory, write_atomically
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
@@ -97,9 +98,9 @@ class RequestRecord:
         """Store an answer durably, in place of the last one of its kind. An update that will be masked is stored without masks."""
         body = (answer.body if answer.sealed is None else answer.weights) or memoryview(b"")
         report = answer.report.model_dump(mode="json", exclude_defaults=True)
-        form = {"compression": answer.compression, "sealed": answer.sealed is not None, "body": xxhash.xxh3_128_hexdigest(body)}
+        form = {"compression": answer.compression, "sealed": answer.sealed is not None, "body": checksum_buffer(body)}
         head = dump_checked({"key": key, "epochs": epochs, "report": report, **form})
-        write_atomically(self._folder / kind, [head, b"\n", body], mode=0o600)
+        write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
         sync_directory(self._folder)
 
     def recall(self, kind: TaskKind, key: str) -> tuple[Contribution, float] | None:
@@ -115,7 +116,7 @@ class RequestRecord:
             if head["key"] != key:
                 return None
             body = memoryview(file.read())
-        if xxhash.xxh3_128_hexdigest(body) != head["body"]:
+        if checksum_buffer(body) != head["body"]:
             raise _damaged(path)
         answer = Contribution(UpdateReport.model_validate(head["report"]), compression=head["compression"])
         return replace(answer, weights=body) if head["sealed"] else replace(answer, body=body or None), head["epochs"]

@@ -28,7 +28,7 @@ from fedcore.tables.statistics.summary import OTHERS, Summary, has_value, identi
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     import polars as pl
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 _Sketch: TypeAlias = tuple[int, ...]
 """The number of people in each bucket of a hash. Sketches never leave the site."""
 
-_BUCKETS = 1024
+_BUCKETS = 2**10
+_BLOCK_VALUES = 2**13
 _LOOK_SECONDS = 0.5
 _LOCK_SECONDS = 60.0
 _RELEASED, _PENDING = ".json", ".pending"
@@ -81,16 +82,23 @@ class Release(BaseModel):
         subgroups: Sequence[tuple[str, NDArray[np.intp]]] = (),
     ) -> Self:
         """Return the release of sums. ``columns`` marks their rows, as bool of shape (rows,); ``subgroups`` have integer row numbers."""
-        people, numbers = identify_people(table, rules.person), _hash(map(str, range(len(table))))
+        people, numbers = identify_people(table, rules.person), _hash_numbers(np.arange(len(table), dtype=np.float64))
+        choices = {used.tobytes(): used for used in columns.values()}  # the columns of a regression have the same rows
+        sketches = {choice: _sketch(numbers[used], people[used]) for choice, used in choices.items()}
+        rows = {name: sketches[used.tobytes()] for name, used in columns.items()}
+
+        def sketch(column: pl.Series, used: NDArray[np.bool_]) -> _Sketch:
+            return _sketch(_hash(column), people) if used.all() else _sketch(_hash(column.filter(used)), people[used])
+
         return cls(
             at=datetime.now(UTC),
             data="a table" if path is None else str(path.absolute()),
             title=" ".join(title.split()),
-            people=max((len(np.unique(people[used])) for used in columns.values()), default=0),
+            people=max(map(sum, rows.values()), default=0),
             min_count=rules.min_count,
-            sketches={name: _sketch(_hash(as_text(table[name].filter(used))), people[used]) for name, used in columns.items()},
+            sketches={name: sketch(table[name], used) for name, used in columns.items()},
             table=hashlib.sha256(table.hash_rows().to_numpy().tobytes() + people.tobytes()).hexdigest(),
-            rows={name: _sketch(numbers[used], people[used]) for name, used in columns.items()},
+            rows=rows,
             subgroups=[(name, _sketch(numbers[used], people[used])) for name, used in subgroups],
         )
 
@@ -171,15 +179,39 @@ class Release(BaseModel):
         return self.question[name] == other.question[name] and self.min_count == other.min_count and own != others
 
 
-def _hash(texts: Iterable[str]) -> NDArray[np.uint64]:
-    return np.fromiter((xxh3_64_intdigest(text.encode()) for text in texts), np.uint64)
+def _hash(column: pl.Series) -> NDArray[np.uint64]:
+    """Return a hash of each value's `as_text`. Unlike the hashes of polars, it stays the same in later versions."""
+    import polars as pl
+
+    if column.dtype == pl.Float64 or (column.dtype.is_integer() and (column.cast(pl.Float64).abs() < 1e15).all()):
+        return _hash_numbers(column.cast(pl.Float64).to_numpy())
+    texts = as_text(column)
+    distinct = texts.unique().sort()
+    numbers = distinct.cast(pl.Float64, strict=False)
+    is_text = as_text(numbers).ne_missing(distinct).to_numpy()
+    hashes = _hash_numbers(numbers.to_numpy())
+    hashes[is_text] = np.fromiter((xxh3_64_intdigest(text.encode()) for text in distinct.filter(is_text)), np.uint64)
+    return np.asarray(hashes[distinct.search_sorted(texts).to_numpy()])
+
+
+def _hash_numbers(values: NDArray[np.float64]) -> NDArray[np.uint64]:
+    """Mix the bits of each number with the finalizer of SplitMix64 (Steele, Lea and Flood, OOPSLA 2014)."""
+    bits: NDArray[np.uint64] = values.view(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
+    for start in range(0, len(bits), _BLOCK_VALUES):
+        block = bits[start : start + _BLOCK_VALUES]
+        for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+            block ^= block >> np.uint64(shift)
+            block *= np.uint64(factor)
+        block ^= block >> np.uint64(31)
+    return bits
 
 
 def _sketch(hashes: NDArray[np.uint64], people: NDArray[np.int64]) -> _Sketch:
     """Count people by the sum of their rows' hashes. It ignores their IDs, which may be drawn anew for each export."""
-    sums = np.zeros(people.max(initial=0) + 1, np.uint64)
-    np.add.at(sums, people, hashes)
-    return tuple(np.bincount((sums[np.unique(people)] % _BUCKETS).astype(np.int64), minlength=_BUCKETS).tolist())
+    buckets = (hashes & (_BUCKETS - 1)).view(np.int64)
+    if not (people[1:] > people[:-1]).all():  # some may have several rows
+        buckets = np.bincount(people, buckets)[np.bincount(people) > 0].astype(np.int64) % _BUCKETS
+    return tuple(np.bincount(buckets, minlength=_BUCKETS).tolist())
 
 
 def _difference(one: _Sketch, other: _Sketch) -> int:

@@ -18,7 +18,7 @@ from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.kernels import LIBRARY, kernels, load
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 from fedcore.aggregation.tensors.update import ModelBytes, Update
-from fedcore.privacy.secure_aggregation import encoding, ring
+from fedcore.privacy.secure_aggregation import encoding, mean, ring
 from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.protocol.messages import FixedPointEncoding
 
@@ -29,7 +29,7 @@ compiled = pytest.mark.skipif(kernels is None and not required, reason="the pack
 @contextmanager
 def without_kernels():
     with pytest.MonkeyPatch.context() as patch:
-        for module in (dtypes, exact_mean, exact_sum, encoding, ring):
+        for module in (dtypes, exact_mean, exact_sum, encoding, mean, ring):
             patch.setattr(module, "kernels", None)
         yield
 
@@ -81,15 +81,15 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
         assert version() == written
 
 
-@given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans())
-def test_packed_words_add_up_as_integers(pair, subtract):
+@given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans(), st.sampled_from([32, 40]))
+def test_packed_words_add_up_as_integers(pair, subtract, width):
     def add():
         words, packed = pair[0].copy(), memoryview(bytearray(5 * pair.shape[1]))
-        ring.pack(pair[1].copy(), 40, packed)
-        ring.add_packed(words, packed, 40, subtract=subtract)
-        return (words % 2**40).tolist()
+        ring.pack(pair[1].copy(), width, packed)
+        ring.add_packed(words, packed, width, subtract=subtract)
+        return (words % 2**width).tolist()
 
-    expected = [(one - other if subtract else one + other) % 2**40 for one, other in pair.T.tolist()]
+    expected = [(one - other if subtract else one + other) % 2**width for one, other in pair.T.tolist()]
     assert add() == expected
     with without_kernels():
         assert add() == expected

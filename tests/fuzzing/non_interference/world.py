@@ -15,7 +15,7 @@ from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
 from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, to_struct
+from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, UpdateReport, to_struct
 from fedcore.simulation.baselines.site_report import SiteComparison
 from fedcore.sites.approved_files import ApprovedFiles
 from fedcore.sites.gate import gate
@@ -38,6 +38,8 @@ class _TappedSite(Site):
 
     def call(self, method, params, **timeouts):
         fields, rest = (params[-1], params[:-1]) if isinstance(params[-1], dict) else ({}, params)
+        if method == "fedcore.submit":  # with the defaults, which a worker leaves out
+            fields = fields | UpdateReport.model_validate(fields).to_wire()
         self._coordinator.sent[-1].append({"call": method.removeprefix("fedcore."), "arguments": list(rest), **fields})
         return super().call(method, params, **timeouts)
 

@@ -47,6 +47,18 @@ def test_both_shares_of_one_member(masking):
     assert masking.all[0].open([0, 1, 2, 3, 4], signatures, masking.encrypted_shares[0]) == shares
 
 
+def test_shares_without_signatures(masking):
+    """They are revealed only for a complete sum, and only by members that can then sign no other list."""
+    everyone, shorter = [0, 1, 2, 3, 4], [0, 1, 2, 3]
+    assert masking.all[0].open_complete(shorter, masking.encrypted_shares[0]) is None
+    shares = masking.all[0].open_complete(everyone, masking.encrypted_shares[0])
+    masking.restart(0)
+    refuses(Violation.SECOND_SUM, masking.all[0].agree, shorter)
+    assert masking.all[0].open(everyone, masking.agree(everyone, range(4)), masking.encrypted_shares[0]) == shares
+    masking.all[4].agree(shorter)
+    refuses(Violation.SECOND_SUM, masking.all[4].open_complete, everyone, masking.encrypted_shares[4])
+
+
 def test_two_lists_of_members_for_one_round(members):
     offers = members.offers(context())
     members.all[0].share(make_cohort(context(), offers, members.trust))
