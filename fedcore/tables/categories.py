@@ -69,6 +69,13 @@ def as_categories(column: pl.Series) -> pl.Series:
     return column.replace_strict(values, names, default=None, return_dtype=pl.String) if len(values) else column.cast(pl.String)
 
 
+def as_float64(column: pl.Series) -> pl.Series:
+    """Widen a numeric column. A float32 goes through its shortest decimal, so that its 0.1 equals that of other files and of a formula."""
+    import polars as pl
+
+    return (column.cast(pl.String) if column.dtype == pl.Float32 else column).cast(pl.Float64)
+
+
 def as_text(column: pl.Series) -> pl.Series:
     """Return a column as strings without surrounding spaces, for identifiers and parsing. Unlike categories, numbers keep all digits."""
     import polars as pl

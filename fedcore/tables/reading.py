@@ -145,6 +145,8 @@ def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | Non
 def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
     import polars as pl
 
+    from fedcore.tables.categories import as_float64
+
     (first, head), *others = tables.items()
     if not others:
         return head
@@ -160,5 +162,5 @@ def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
             problem = "has different types in the files of the folder; set text, numbers or dates in format.yaml"
             raise TableError(f"a column {problem}", f'{first.parent}: column "{name}" {problem}')
         dtype = pl.concat([part.head(0).to_frame() for part in filled], how="vertical_relaxed").dtypes[0]
-        columns.append(pl.concat([part.cast(dtype) for part in parts], rechunk=True))
+        columns.append(pl.concat([as_float64(part) if dtype == pl.Float64 else part.cast(dtype) for part in parts], rechunk=True))
     return pl.DataFrame(columns)

@@ -175,6 +175,14 @@ def test_a_target_may_have_any_scale_and_a_value_may_matter_only_by_being_missin
     np.testing.assert_allclose(predicted, np.array([1, 1, 3]) * scale, rtol=1e-5)
 
 
+@pytest.mark.parametrize(("offset", "step", "warns"), [(1e9, 1, True), (1e3, 1, False), (0.1, 0, False), (10**9, 1, True)])
+def test_a_target_whose_differences_are_lost_in_float32_causes_a_warning(offset, step, warns):
+    lines, given = [], {"target": "y", "objective": "regression", "features": "x"}
+    table = pl.DataFrame({"x": range(10), "y": [offset + step * number for number in range(9)] + [None]})
+    BoostingTask(Context(0, 1, 0, given, log=lines.append), table)
+    assert any(line.startswith("warning: ") and "float32" in line for line in lines) == warns
+
+
 @pytest.mark.parametrize("table", [{"x": [1, 2, 3], "y": [0, 0, 0]}, {"x": [None, None], "y": [-2.0, 2.0]}])
 def test_without_anything_to_learn_the_model_predicts_the_mean(table):
     assert load(small([table])).predict(xgboost.DMatrix(pd.DataFrame({"x": [1.0]}))) == 0

@@ -269,6 +269,13 @@ def test_columns_can_be_narrowed_after_their_codes_for_missing_values_are_found(
     assert found.to_dict(as_series=False) == {"a": [0.10000000149011612, None], "b": [0.1, 2.0], "count": [2**24 + 1, 0]}
 
 
+@pytest.mark.parametrize("other", [[0.1, 2.0], [2**40, 2]])
+def test_a_float32_keeps_its_decimal_value_when_another_file_widens_the_column(tmp_path, other):
+    pl.DataFrame({"dose": pl.Series([0.1, None], dtype=pl.Float32)}).write_parquet(tmp_path / "a.parquet")
+    pl.DataFrame({"dose": other}).write_csv(tmp_path / "b.csv")
+    assert read_table(tmp_path)["dose"].to_list() == [0.1, None, *other]
+
+
 def test_columns_that_are_not_in_use_still_show_what_a_point_means(tmp_path):
     (path := tmp_path / "table.csv").write_text('weight,dose\n"61,5",1.250\n"70,2",2.500\n')
     with pytest.raises(TableError) as refused:

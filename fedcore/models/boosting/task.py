@@ -62,6 +62,9 @@ class BoostingTask:
         known = np.flatnonzero(~np.isnan(target) if isinstance(target, np.ndarray) else as_categories(target).is_not_null().to_numpy())
         if len(known) < len(target):
             context.log(f"left out {len(target) - len(known)} rows without a value of {options.target}")
+        if isinstance(target, np.ndarray) and _is_blurred(table[options.target], target):
+            problem = f"float32 is too coarse for the differences in {options.target}, so the trees and their metrics are unreliable"
+            context.log(f"warning: {problem}; subtract the same constant from it at all sites")
         held_out = len(known) if context.evaluate_only else int(options.validation_fraction * len(known))
         order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known) if held_out else known
         self._validation, self._training = (BoostedRows(np.sort(part), options) for part in np.split(order, [held_out]))
@@ -218,6 +221,13 @@ def summary_reply(options: BoostingOptions) -> Weights:
         "categories": np.zeros(len(options.named) + 1, np.int64),  # by column; one more, so that it is never empty
         "words": np.zeros(MAX_WORDS + 1, np.int64),  # number of categories of each length
     }
+
+
+def _is_blurred(exact: pl.Series, rounded: NDArray[np.float32]) -> bool:
+    """Return whether rounding has changed the differences between a column's values by more than 1 % of their range."""
+    known = ~np.isnan(rounded)
+    values = exact.cast(float).to_numpy()[known]
+    return bool(len(values) and np.ptp(values - rounded[known]) > 0.01 * np.ptp(values))
 
 
 def _serialize_names(column: pl.Series) -> bytes:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from fedcore.tables.categories import MISSING, as_categories, category_codes, category_name, find_lookalikes, stored_name
+from fedcore.tables.categories import MISSING, as_categories, as_float64, category_codes, category_name, find_lookalikes, stored_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -103,8 +103,7 @@ def read_columns(table: pl.DataFrame, names: Sequence[str]) -> tuple[dict[str, N
             raise ValueError(f"the table has no column {name}")
         column = table[name]
         if column.dtype.is_numeric() or column.dtype == pl.Null:
-            # Through its shortest decimal, a float32 of 0.1 becomes the 0.1 of other sites and of the formula.
-            column = (column.cast(pl.String) if column.dtype == pl.Float32 else column).cast(pl.Float64)
+            column = as_float64(column)
             column = column.fill_nan(None) if column.is_nan().any() else column
         elif column.dtype in (pl.String, pl.Categorical, pl.Enum):
             column = as_categories(column)
