@@ -258,6 +258,7 @@ class _Runner:
     # -- actions -------------------------------------------------------------------------------------------------------------------------
 
     def _start(self, start: StartProcess) -> None:
+        self._faults.started(start.name)
         directory = self._plan.directory
         own = {"FEDCORE_ATTEMPT": str(start.attempt), "FEDCORE_LOG_FORMAT": self._plan.log_format}
         if self._plan.job_dir is not None:

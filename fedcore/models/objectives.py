@@ -24,7 +24,10 @@ def to_predictions(objective: str, margins: NDArray[np.float64]) -> NDArray[np.f
     """Return values or probabilities. They and the margins are float64 of shape (rows, outputs)."""
     if objective == "regression":
         return margins
-    return np.exp(margins - np.logaddexp(0, margins) if margins.shape[1] == 1 else log_probabilities(margins))
+    if margins.shape[1] > 1:
+        return np.exp(log_probabilities(margins))
+    softplus = np.maximum(margins, 0) + np.log1p(np.exp(-np.abs(margins)))  # logaddexp(0, margins), which is much slower
+    return np.asarray(np.exp(margins - softplus))
 
 
 def score_margins(objective: str, target: NDArray[Any], margins: NDArray[np.float64]) -> dict[str, metrics.Statistic]:

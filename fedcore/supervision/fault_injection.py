@@ -90,6 +90,7 @@ class Faults:
         self._waiting = list(kills)
         self._random = random
         self._scheduled: list[tuple[float, Kill]] = []
+        self._killed: set[str] = set()
         self._round_seconds = _UNKNOWN_ROUND_SECONDS
         self._opened: tuple[int, float] | None = None
         """The last opened round and its time."""
@@ -107,7 +108,7 @@ class Faults:
         """Process an event of the job and return the kills to execute now."""
         match event:
             case TaskSent():
-                return self._fire(lambda kill: kill.process == event.worker and kill.round == event.round)
+                return self._once_each(self._fire(lambda kill: kill.process == event.worker and kill.round == event.round))
             case RoundOpened():
                 # Measured from one opening to the next, to include the time in which the checkpoint is written.
                 if self._opened is not None and self._opened[0] < event.round:
@@ -115,7 +116,8 @@ class Faults:
                 self._opened = (event.round, now)
                 for kill in self._fire(lambda kill: kill.index is None and kill.round == event.round):
                     self._scheduled.append((now + self._random.random() * self._round_seconds, kill))
-                return self._fire(lambda kill: kill.index in self._evaluators and kill.round == event.round)  # their tasks have no event
+                # The tasks of evaluators have no event.
+                return self._once_each(self._fire(lambda kill: kill.index in self._evaluators and kill.round == event.round))
             case RoundClosed():
                 return self._due(lambda _at, kill: kill.round <= event.round)  # the round was shorter than expected
             case _:
@@ -129,6 +131,19 @@ class Faults:
     def missed(self, kill: Kill) -> None:
         """Retry a kill whose process was not running, the next time that its round is opened or its task is sent."""
         self._waiting.append(kill)
+        self._killed.discard(kill.process)
+
+    def started(self, process: str) -> None:
+        """Note that a process has been started, so that it can be killed again."""
+        self._killed.discard(process)
+
+    def _once_each(self, kills: list[Kill]) -> list[Kill]:
+        """Hold back the kills of processes that are dying already. That happens if the events of two rounds are read together."""
+        allowed = []
+        for kill in kills:
+            (self._waiting if kill.process in self._killed else allowed).append(kill)
+            self._killed.add(kill.process)
+        return allowed
 
     def _fire(self, wanted: Any) -> list[Kill]:
         fired = [kill for kill in self._waiting if wanted(kill)]
@@ -138,4 +153,4 @@ class Faults:
     def _due(self, wanted: Any) -> list[Kill]:
         due = [(at, kill) for at, kill in self._scheduled if wanted(at, kill)]
         self._scheduled = [entry for entry in self._scheduled if entry not in due]
-        return [kill for _, kill in due]
+        return self._once_each([kill for _, kill in due])

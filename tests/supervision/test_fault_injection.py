@@ -99,6 +99,18 @@ def test_a_kill_whose_process_was_not_there_strikes_when_the_round_reopens():
     assert faults.tick(6) == [kill]
 
 
+def test_two_kills_do_not_hit_the_same_process_when_two_rounds_are_read_together():
+    first, second = parse_kill("coordinator@2"), parse_kill("coordinator@3")
+    faults = Faults([first, second], Random(0))
+    faults.feed(opened(2), 0)
+    assert faults.feed(make_event("round_closed", round=2), 0) == [first]
+    faults.feed(opened(3), 0)
+    assert (faults.tick(0), faults.unfired) == ([], [second])
+    faults.started("coordinator")
+    faults.feed(opened(3), 5)
+    assert faults.tick(5) == [second]
+
+
 def test_an_evaluator_is_killed_when_the_round_opens_and_cannot_be_slowed_down():
     faults = Faults([parse_kill("worker-3@2"), parse_kill("worker-4@2")], Random(0), evaluators=range(4, 5))
     assert faults.feed(opened(1), 0) == []
