@@ -139,7 +139,7 @@ class Faults:
 
     def _once_each(self, kills: list[Kill]) -> list[Kill]:
         """Hold back the kills of processes that are dying already. That happens if the events of two rounds are read together."""
-        allowed = []
+        allowed: list[Kill] = []
         for kill in kills:
             (self._waiting if kill.process in self._killed else allowed).append(kill)
             self._killed.add(kill.process)
