@@ -53,10 +53,11 @@ def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Colle
         return {}
     module = entrypoint.partition(":")[0].replace(".", "/")
     try:
-        modules = _OwnModules(project)
+        modules, follows_imports = _OwnModules(project), True
         if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
             waiting = [(project.folder, project.paths[0])]
         elif project.name == "fedcore":
+            follows_imports = False  # a built-in task imports none of the user's modules, and parsing it takes time
             parts = (module, *_PARTS_OF_BUILT_IN_TASKS.get(module, ()))
             waiting = [(project.folder, file) for part in parts for file in _python_files(project.folder / part)]
         else:
@@ -66,7 +67,7 @@ def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Colle
             folder, file = waiting.pop()
             name = file.relative_to(folder).as_posix()
             if name not in digests and not any(fnmatchcase(name, pattern) for pattern in may_differ):
-                digests[name], imports = _read(file, strict_fingerprint(file), is_built_in=project.name == "fedcore")
+                digests[name], imports = _read(file, strict_fingerprint(file), follows_imports=follows_imports)
                 waiting += modules.files_of(imports)
     except OSError as error:
         raise ValueError(f"cannot read {error.filename}: {error.strerror}") from None
@@ -136,11 +137,11 @@ def _is_test_or_hidden(name: str) -> bool:
 
 
 @lru_cache(maxsize=2**14)
-def _read(file: Path, _fingerprint: object, *, is_built_in: bool) -> tuple[str, frozenset[str]]:
-    """Return a file's checksum, and the modules of the project that it may import. FedCore's own files import none."""
+def _read(file: Path, _fingerprint: object, *, follows_imports: bool) -> tuple[str, frozenset[str]]:
+    """Return a file's checksum, and if they are followed, the modules that it may import."""
     source = file.read_bytes().replace(b"\r\n", b"\n")
-    imports = frozenset() if is_built_in else _flower_components(source) if file.suffix == ".toml" else _imports(source)
-    return hashlib.sha256(source).hexdigest()[:DIGEST_CHARS], imports
+    find_imports = _flower_components if file.suffix == ".toml" else _imports
+    return hashlib.sha256(source).hexdigest()[:DIGEST_CHARS], find_imports(source) if follows_imports else frozenset()
 
 
 def _flower_components(pyproject: bytes) -> frozenset[str]:

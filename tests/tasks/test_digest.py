@@ -14,6 +14,7 @@ FILES = {
     "own_data/table.csv": "",
     "src/train.py": "import near, own_helper",
     "src/near.py": "",
+    "fedcore/train.py": "import own_helper",
     "pyproject.toml": '[tool.flwr.app.components]\nclientapp = "own_task:app"\nserverapp = "own_server.main:app"',
     "own_server/main.py": "",
     "own_server/strategy.py": "",
@@ -33,6 +34,7 @@ def write(folder, files):
     [
         pytest.param("own_task:task", {"own_task.py", "own_helper.py"}, id="module"),
         pytest.param("src/train.py", {"src/train.py", "src/near.py", "own_helper.py"}, id="script"),
+        pytest.param("fedcore/train.py", {"fedcore/train.py", "own_helper.py"}, id="script in a folder named fedcore"),
         pytest.param("fedcore.integrations.flower.task:client_app", APP, id="Flower's ClientApp"),
         pytest.param("fedcore.integrations.flower.strategy:StockFedAvg", APP, id="Flower's ServerApp"),
         pytest.param("missing:task", set(), id="not found"),
