@@ -76,7 +76,9 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # the terminal may not be able to print ● and ✔
-    (_with_only(sys.argv[1]) if sys.argv[1:2] and sys.argv[1] in _STARTED_OFTEN else app)(prog_name="fedcore")
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
+    application = _with_only(command) if command in _STARTED_OFTEN else app
+    application(prog_name="fedcore")
 
 
 def _with_only(name: str) -> typer.Typer:

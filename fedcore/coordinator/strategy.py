@@ -53,7 +53,11 @@ class StrategyProcess:
         self._child: subprocess.Popen[bytes] | None = None
         self._closed = False
         self._received: list[bytearray] = []
-        self._connection = socket.socket(fileno=descriptor) if descriptor is not None else self._spawn() if path is None else None
+        self._connection: socket.socket | None = None
+        if descriptor is not None:
+            self._connection = socket.socket(fileno=descriptor)
+        elif path is None:
+            self._connection = self._spawn()
 
     def call(self, order: StepOrder, files: Sequence[Path | memoryview]) -> tuple[dict[str, Any], list[bytearray]]:
         """Run one step of the strategy, and return the header and files of its answer. If the process dies, retry once with a new one.

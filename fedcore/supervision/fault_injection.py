@@ -141,8 +141,11 @@ class Faults:
         """Hold back the kills of processes that are dying already. That happens if the events of two rounds are read together."""
         allowed: list[Kill] = []
         for kill in kills:
-            (self._waiting if kill.process in self._killed else allowed).append(kill)
-            self._killed.add(kill.process)
+            if kill.process in self._killed:
+                self._waiting.append(kill)
+            else:
+                self._killed.add(kill.process)
+                allowed.append(kill)
         return allowed
 
     def _fire(self, wanted: Any) -> list[Kill]:

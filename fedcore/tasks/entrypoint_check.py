@@ -87,9 +87,10 @@ def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
     folder, entrypoint, search_dir = sys.argv[1:]
     context, result_file = Path(folder) / CONTEXT, Path(folder) / RESULT
-    if (module := entrypoint.partition(":")[0]) in (libraries := shareable_libraries()) and module.startswith("fedcore."):
+    module, shareable = entrypoint.partition(":")[0], shareable_libraries()
+    if module in shareable and module.startswith("fedcore."):
         _share(module, result_file)
-    if libraries := [name for name in libraries if not name.startswith("fedcore.")]:
+    if libraries := [name for name in shareable if not name.startswith("fedcore.")]:
         _stop_at_import(libraries, result_file)
     try:
         create_task = load_entrypoint(entrypoint, Path(search_dir) if search_dir else None)

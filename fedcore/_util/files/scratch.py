@@ -41,7 +41,9 @@ class ScratchBuffer:
         """Return memory for the next bytes. Fill it before the next call of any method."""
         if self._file is not None:
             self._file.write(self._memory[: self._filled])
-            self._memory, self._filled = self._memory if len(self._memory) >= size_bytes else memoryview(bytearray(size_bytes)), 0
+            self._filled = 0
+            if len(self._memory) < size_bytes:
+                self._memory = memoryview(bytearray(size_bytes))
         self._filled += size_bytes
         return self._memory[self._filled - size_bytes : self._filled]
 

@@ -83,10 +83,10 @@ def design_matrix(parameters: Sequence[Factors], values: Sequence[NDArray[Any]],
     """Return the design as float64 of shape (rows, parameters), given each predictor as float64 or integer codes of shape (rows,)."""
     design = np.empty((len(parameters), rows))
     for column, factors in zip(design, parameters, strict=True):
-        first, *others = [values[index] if category is None else values[index] == category for index, category in factors] or [1]
-        column[:] = first
-        for other in others:
-            np.multiply(column, other, out=column)
+        parts = (values[index] if category is None else values[index] == category for index, category in factors)
+        column[:] = next(parts, 1)  # the intercept has no factors
+        for part in parts:
+            np.multiply(column, part, out=column)
     return design.T
 
 

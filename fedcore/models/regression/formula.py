@@ -144,9 +144,11 @@ class ModelFormula:
     def _name_columns(self, levels: Levels) -> list[tuple[str, list[str]]]:
         """Return each term and the names of its columns, with placeholders."""
         if _MAIN_EFFECTS.fullmatch(self.placeholders):
-            terms = ((f"v{index}", levels[index]) for (index,) in self.terms()[1:])
-            effects = [(term, [term] if known is None else [f"{term}[T.{code}]" for code in range(1, len(known))]) for term, known in terms]
-            return [("1", [INTERCEPT]), *effects]
+            terms = [("1", [INTERCEPT])]
+            for (index,) in self.terms()[1:]:
+                term, known = f"v{index}", levels[index]
+                terms.append((term, [term] if known is None else [f"{term}[T.{code}]" for code in range(1, len(known))]))
+            return terms
         import pandas as pd
         from formulaic import model_matrix
 
