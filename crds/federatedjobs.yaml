@@ -561,7 +561,7 @@ spec:
                   minEpochs:
                     description: 'Minimum number of epochs that a policy assigns. If unset, 0.1. With secure aggregation, the default is at least half of ``epochs``,
 
-                      because much smaller updates would not hide a large one.'
+                      because much smaller updates would not hide a large one, and ``epochs`` for a built-in analysis, which always reads all rows.'
                     type: number
                     minimum: 0.01
                     maximum: 1000

@@ -17,6 +17,7 @@ from pydantic import TypeAdapter
 
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
+from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
@@ -145,6 +146,7 @@ class StrategyAggregator(Aggregator):
 
     def __init__(self, process: StrategyProcess, results: Path, seed_secret: str, *arguments: Any) -> None:
         super().__init__(*arguments)
+        keep_freed_memory()  # requests and replies change their size from round to round
         self._process, self._results, self._seed_secret = process, results, seed_secret
         self._aggregate = io.BytesIO()
         """Buffer for the aggregate. It is reused, because allocating fresh memory in each round is slow."""

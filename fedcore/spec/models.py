@@ -588,7 +588,7 @@ class Workload(Model):
     """Passes over a worker's data per round. Fractions are allowed."""
     min_epochs: float = Field(0.1, ge=0.01, le=1000, json_schema_extra=_DEPENDS)
     """Minimum number of epochs that a policy assigns. If unset, 0.1. With secure aggregation, the default is at least half of ``epochs``,
-    because much smaller updates would not hide a large one."""
+    because much smaller updates would not hide a large one, and ``epochs`` for a built-in analysis, which always reads all rows."""
     max_epochs: float | None = Field(None, ge=0.01, le=1000)
     """Maximum number of epochs that a policy assigns. If unset, ``epochs``."""
 
@@ -1167,7 +1167,8 @@ class Spec(Model):
         if "upload" not in transport.model_fields_set:
             defaults["transport"] = transport.model_copy(update={"upload": "fixed40"})
         if "min_epochs" not in workload.model_fields_set:
-            defaults["workload"] = workload.model_copy(update={"min_epochs": max(workload.min_epochs, workload.epochs / 2)})
+            least = workload.epochs if self.task.analysis else workload.epochs / 2
+            defaults["workload"] = workload.model_copy(update={"min_epochs": max(workload.min_epochs, least)})
         spec = self.model_copy(update=defaults)
         if "percent" in self.quorum.model_fields_set:
             return spec

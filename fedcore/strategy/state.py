@@ -98,9 +98,9 @@ def _copy_containers(value: Any) -> Any:
 
 def _checksum(value: Any) -> bytes:
     if isinstance(value, np.ndarray) and value.dtype in _DTYPES:
-        return xxhash.xxh3_128_digest(np.ascontiguousarray(value).data) + repr((value.dtype, value.shape)).encode()
+        return xxhash.xxh3_128_digest(np.ascontiguousarray(value).data) + repr((value.dtype.str, value.shape)).encode()
     if isinstance(value, dict):
-        return b"dict" + _checksum(list(value.items()))
+        return b"dict" + _checksum([*value, *value.values()])
     if type(value) in {list, tuple}:
         return xxhash.xxh3_128_digest(b",".join(map(_checksum, value)))
     return repr(value).encode()

@@ -115,7 +115,7 @@ class Dtype:
         block, offset = divmod(start, BLOCK_VALUES)
         first = BLOCK_VALUES - offset
         own = exponents[:, block : -(-(start + raw.size) // BLOCK_VALUES)]
-        if self.code == "F32" and kernels is not None:
+        if self.code in {"F32", "I64"} and kernels is not None:
             kernels.exponents(raw, first, own)
             return own
         starts = np.maximum(np.arange(-offset, raw.size, BLOCK_VALUES), 0)

@@ -170,6 +170,26 @@ WIDEST void fedcore_exponents_f32(const char *restrict bits, int64_t count, int6
     }
 }
 
+/* The same for int64. */
+WIDEST void fedcore_exponents_i64(const char *restrict bits, int64_t count, int64_t first, int16_t *restrict low, int16_t *restrict high)
+{
+    for (int64_t start = 0, end = first; start < count; start = end, end += BLOCK, low++, high++) {
+        uint64_t most = 0;
+        for (int64_t i = start; i < smaller(count, end); i++) {
+            uint64_t value;
+            memcpy(&value, bits + 8 * i, sizeof value);
+            value = value >> 63 ? -value : value;
+            most = value > most ? value : most;
+        }
+        if (most == 0)
+            continue;
+        double rounded = (double)most;
+        memcpy(&most, &rounded, sizeof most);
+        *low = (int16_t)smaller(*low, 0);
+        *high = (int16_t)-smaller(-*high, 1022 - (int64_t)(most >> 52));
+    }
+}
+
 /* Ring elements (privacy/secure_aggregation/ring.py). Packed ones take 5 bytes each; the upper 3 bytes of unpacked ones are ignored. */
 static INLINE void add_word40(uint64_t *words, const char *packed, int64_t i, int64_t subtract)
 {
@@ -287,6 +307,30 @@ void fedcore_pack_digits(const int64_t *restrict words, char *restrict packed, i
         carry(words, packed, count, digits);
 }
 
+/* Write each int64 as three signed digits. */
+WIDEST void fedcore_summed_terms(int64_t *restrict words, const char *restrict values, int64_t count)
+{
+    for (int64_t i = 0; i < count; i++, words += SUM_DIGITS) {
+        int64_t value;
+        memcpy(&value, values + 8 * i, sizeof value);
+        words[0] = (uint32_t)value;
+        words[1] = value >> 32;
+        words[2] = 0;
+    }
+}
+
+/* The reverse, after any number of additions. Return whether all sums fit. */
+WIDEST int64_t fedcore_summed_values(uint64_t *restrict values, const int64_t *restrict words, int64_t count)
+{
+    uint32_t excess = 0;
+    for (int64_t i = 0; i < count; i++, words += SUM_DIGITS) {
+        int64_t middle = words[1] + (words[0] >> 32), top = words[2] + (middle >> 32);
+        values[i] = (uint32_t)words[0] | (uint64_t)middle << 32;
+        excess |= (uint32_t)top + (uint32_t)(values[i] >> 63);
+    }
+    return !excess;
+}
+
 /* Express each block of exact elements as integers of 62 bits times 2**shifts[block], with a shift of at most `max_shift`. Write the numbers
  * of the blocks for which that is impossible, or that have an element beyond `max_bits`, to left; return how many there are. */
 int64_t fedcore_narrow(const int64_t *restrict words, int64_t count, int64_t digits, int64_t max_shift, int64_t max_bits,
@@ -325,15 +369,21 @@ int64_t fedcore_narrow(const int64_t *restrict words, int64_t count, int64_t dig
  *
  * Divide a node's rows by their values in a column: those that go left fill `sides` from its start, and the others from its end. Return how
  * many go left. */
-int64_t fedcore_split_rows(const int32_t *restrict rows, int64_t count, const float *restrict values, float threshold, int64_t missing_right,
-                           int32_t *restrict sides)
+WIDEST int64_t fedcore_split_rows(const int32_t *restrict rows, int64_t count, const float *restrict values, float threshold,
+                                  int64_t missing_right, int32_t *restrict sides)
 {
     int64_t gone = 0;
-    for (int64_t i = 0; i < count; i++) {
-        __builtin_prefetch(values + rows[smaller(i + 48, count - 1)]);
-        float value = values[rows[i]];
-        sides[i - gone] = sides[count - 1 - gone] = rows[i];
-        gone += (value >= threshold) | ((value != value) & missing_right);
+    for (int64_t start = 0; start < count; start += 4 * BLOCK) {
+        int64_t n = smaller(count - start, 4 * BLOCK);
+        int32_t right[4 * BLOCK]; /* a pass of its own, so that no store waits for a cache miss */
+        for (int64_t i = 0; i < n; i++) {
+            float value = values[rows[start + i]];
+            right[i] = missing_right ? (value >= threshold) | (value != value) : value >= threshold;
+        }
+        for (int64_t i = 0; i < n; i++) {
+            sides[start + i - gone] = sides[count - 1 - gone] = rows[start + i];
+            gone += right[i];
+        }
     }
     return count - gone;
 }
@@ -354,6 +404,15 @@ WIDEST void fedcore_find_bins(uint16_t *restrict bins, int64_t stride, const flo
     }
 }
 
+/* Write to every other entry of `steps` the nearest multiple of a unit, up to 2**62. NaN becomes 0. */
+WIDEST void fedcore_quantize(int64_t *restrict steps, const double *restrict values, int64_t count, double unit)
+{
+    for (int64_t i = 0; i < count; i++) {
+        double step = __builtin_rint(values[i] / unit);
+        steps[2 * i] = (int64_t)(__builtin_fabs(step) <= FULL ? step : step != step ? 0 : __builtin_copysign(FULL, step));
+    }
+}
+
 typedef uint64_t Pair __attribute__((vector_size(16), aligned(8), may_alias));
 
 /* Add the gradient and Hessian of the given rows to their bins. `bins` has one row after the other; `firsts` is where each feature begins. */
@@ -367,8 +426,17 @@ void fedcore_add_histogram(Pair *restrict sums, const int32_t *restrict members,
         __builtin_prefetch(derivatives + ahead);
         const uint16_t *own = bins + (int64_t)members[i] * features;
         Pair pair = derivatives[members[i]];
-#pragma GCC unroll 4
-        for (int64_t column = 0; column < features; column++)
+        int64_t column = 0;
+        for (; column + 4 <= features; column += 4) { /* features share no bin, so no load has to wait for a store */
+            Pair *cells[4], before[4];
+            for (int k = 0; k < 4; k++) {
+                cells[k] = sums + firsts[column + k] + own[column + k];
+                before[k] = *cells[k];
+            }
+            for (int k = 0; k < 4; k++)
+                *cells[k] = before[k] + pair;
+        }
+        for (; column < features; column++)
             sums[firsts[column] + own[column]] += pair;
     }
 }

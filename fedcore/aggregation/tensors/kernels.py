@@ -43,12 +43,17 @@ class Kernels:
 
         self._add = bind("add_f32", *[_ADDRESS] * 6, _COUNT, _DOUBLE, _ADDRESS, returns=_COUNT)
         self._mean = bind("mean_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE)
-        self._exponents = bind("exponents_f32", _ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS)
+        self._exponents = {
+            size: bind(f"exponents_{name}", _ADDRESS, _COUNT, _COUNT, _ADDRESS, _ADDRESS) for size, name in ((4, "f32"), (8, "i64"))
+        }
         self._add_elements = {size: bind(f"add_words{8 * size}", _ADDRESS, _ADDRESS, _COUNT, _COUNT) for size in (4, 5)}
         self._pack = bind("pack_words40", _ADDRESS, _ADDRESS, _COUNT)
         self._terms = bind("terms_f32", *[_ADDRESS] * 3, _COUNT, _DOUBLE, _DOUBLE, returns=_COUNT)
         self._exact_terms = bind("exact_terms", _ADDRESS, _ADDRESS, *[_COUNT] * 6)
         self._pack_digits = bind("pack_digits", _ADDRESS, _ADDRESS, _COUNT, _COUNT)
+        self._summed_terms = bind("summed_terms", _ADDRESS, _ADDRESS, _COUNT)
+        self._summed_values = bind("summed_values", _ADDRESS, _ADDRESS, _COUNT, returns=_COUNT)
+        self._quantize = bind("quantize", _ADDRESS, _ADDRESS, _COUNT, _DOUBLE)
         self._narrow = bind("narrow", _ADDRESS, *[_COUNT] * 4, *[_ADDRESS] * 3, returns=_COUNT)
         self._split_rows = bind("split_rows", _ADDRESS, _COUNT, _ADDRESS, ctypes.c_float, _COUNT, _ADDRESS, returns=_COUNT)
         self._find_bins = bind("find_bins", _ADDRESS, _COUNT, _ADDRESS, _COUNT, _ADDRESS, ctypes.c_int32, ctypes.c_int32)
@@ -74,9 +79,9 @@ class Kernels:
         self._mean(_address(sums), _address(units), _address(means), means.size, samples)
 
     def exponents(self, bits: Array, first: int, exponents: Array) -> None:
-        """Update ``exponents`` (int16, shape (2, blocks)) with float32 ``bits`` of shape (n,). The first block gets ``first`` of them."""
+        """Update ``exponents`` (int16, shape (2, blocks)) with float32 or int64 ``bits`` of shape (n,). The first block gets ``first``."""
         low, high = exponents
-        self._exponents(_address(bits), bits.size, first, _address(low), _address(high))
+        self._exponents[bits.itemsize](_address(bits), bits.size, first, _address(low), _address(high))
 
     def add_elements(self, elements: Array, packed: Array, *, subtract: bool) -> None:
         """Add packed words (uint8, shape (4 n,) or (5 n,)) to uint64 ``elements`` of shape (n,) in place, or subtract them."""
@@ -112,6 +117,17 @@ class Kernels:
         """Propagate the carries of uint64 ``words`` of shape (n * digits,), and write them to ``packed``, uint32 of the same shape."""
         self._pack_digits(_address(words), _address(packed), words.size, digits)
 
+    def summed_terms(self, raw: Array) -> Array:
+        """Return the int64 whose bits are ``raw``, of shape (n,), as uint64 digits of shape (3 n,), like `exact_terms`."""
+        words = np.empty(3 * raw.size, np.uint64)
+        self._summed_terms(_address(words), _address(raw), raw.size)
+        return words
+
+    def summed_values(self, words: Array) -> Array | None:
+        """Return the bits of int64 of shape (n,), given a sum of `summed_terms`, uint64 of shape (3 n,). Return None if one overflows."""
+        raw = np.empty(words.size // 3, np.uint64)
+        return raw if self._summed_values(_address(raw), _address(words), raw.size) else None
+
     def narrow(self, words: Array, max_shift: int, max_bits: int, integers: Array, shifts: Array) -> Array:
         """Express exact elements, uint64 ``words`` of shape (n, digits), as ``integers << shifts``. Return the blocks that do not fit.
 
@@ -138,6 +154,10 @@ class Kernels:
         padded = np.full(1 << edges.size.bit_length(), np.nan, np.float32)
         padded[: edges.size] = edges
         self._find_bins(_address(bins), bins.strides[0] // 2, _address(values), values.size, _address(padded), edges.size, padded.size)
+
+    def quantize(self, steps: Array, values: Array, unit: float) -> None:
+        """Round ``values / unit``, float64 of shape (n,), into ``steps``, a column of int64 of shape (n, 2). NaN becomes 0."""
+        self._quantize(_address(steps), _address(values), values.size, unit)
 
     def add_histogram(self, sums: Array, members: Array, derivatives: Array, bins: Array, firsts: Array) -> None:
         """Add the ``derivatives`` of the rows ``members`` to ``sums`` at ``firsts + bins``.

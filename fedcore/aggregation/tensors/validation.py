@@ -308,7 +308,7 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
 def check_file(read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False) -> Checked | Rejected:
     """Check a complete file, such as a version after a restart or the initial weights; see `UpdateValidator`."""
     check = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)
-    buffer = memoryview(bytearray(PIECE_BYTES))
+    buffer = memoryview(bytearray(min(PIECE_BYTES, size_bytes)))
     for offset in range(0, size_bytes, PIECE_BYTES):
         piece = buffer[: min(PIECE_BYTES, size_bytes - offset)]
         read_exactly(read_at, offset, piece)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fedcore.models.boosting.options import BoostingOptions
     from fedcore.tasks.task import Weights
 
-_BLOCK_ROWS = 8192
+_BLOCK_ROWS = 16384
 """Rows that are processed at once, so that the intermediate arrays stay in the CPU cache."""
 
 
@@ -146,9 +146,7 @@ class BoostedRows:
                 for rows in _blocks(len(self)):
                     derivatives = _differentiate(self._options.objective, self.margins[rows], self.target[rows])
                     for order, (values, unit) in enumerate(zip(derivatives, units, strict=True)):
-                        steps = np.rint(values / unit)
-                        is_usual = -(2.0**62) <= steps.min() <= steps.max() <= 2.0**62
-                        found[:, rows, order] = steps if is_usual else np.nan_to_num(steps.clip(-(2.0**62), 2.0**62))
+                        _quantize(found[:, rows, order], values, unit)
             self._derivatives = units.tobytes(), found
         return self._derivatives[1]
 
@@ -162,8 +160,18 @@ def _differentiate(objective: str, margins: NDArray[np.float64], target: NDArray
     predictions = to_predictions(objective, margins).T
     if objective == "regression":
         return predictions - target, np.ones_like(predictions)
-    classes, factor = (1, 1) if objective == "binary" else (np.arange(len(predictions))[:, None], 2)
-    return predictions - (target == classes), factor * (predictions * (1 - predictions))  # twice the diagonal bounds the full Hessian
+    variance = predictions * (1 - predictions)
+    if objective == "binary":
+        return predictions - (target == 1), variance
+    return predictions - (target == np.arange(len(predictions))[:, None]), 2 * variance  # twice the diagonal bounds the full Hessian
+
+
+def _quantize(steps: NDArray[np.int64], values: NDArray[np.float64], unit: float) -> None:
+    if kernels is None:
+        steps[:] = np.nan_to_num(np.rint(values / unit).clip(-(2.0**62), 2.0**62))
+        return
+    for target, source in zip(steps, np.ascontiguousarray(values), strict=True):
+        kernels.quantize(target, source, unit)
 
 
 def _find_bins(bins: NDArray[np.uint16], values: NDArray[np.float32], edges: NDArray[np.float32]) -> None:

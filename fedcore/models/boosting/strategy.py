@@ -203,10 +203,10 @@ class Boosting(Strategy):
             level |= dict(zip(state["others"], state["parents"] - histograms, strict=True))
         count = len(nodes["left"])
         nodes = join_nodes(nodes, new_nodes(2 * len(level), nodes["subset"].shape[1]))
-        asked, others, parents = [], [], []
+        asked, others, parents, sums = [], [], [], {}
         for node, histogram in sorted(level.items()):
-            total = finder.total(histogram)
-            sums, split = {node: total}, finder.best_split(histogram, state["min_gain"])
+            sums[node] = total = finder.total(histogram)
+            split = finder.best_split(histogram, state["min_gain"])
             if split is not None and split.gain >= self._gamma:
                 nodes["left"][node], nodes["feature"][node], nodes["default_left"][node] = count, split.feature, split.default_left
                 nodes["gain"][node] = min(split.gain, float(np.finfo(np.float32).max))
@@ -223,8 +223,8 @@ class Boosting(Strategy):
                 others.append(count + 1 - smaller)
                 parents.append(histogram)
                 count += 2
-            for member, own in sums.items():
-                nodes["value"][member], nodes["cover"][member] = self._rate * finder.weight(own), own[1] * state["units"][1]
+        members, totals = list(sums), np.array(list(sums.values()))
+        nodes["value"][members], nodes["cover"][members] = self._rate * finder.weight(totals), totals[:, 1] * state["units"][1]
         nodes = {name: array[:count] for name, array in nodes.items()}
         if asked and state["depth"] + 1 < self._options.max_depth:
             below = {"asked": np.array(asked), "others": others, "parents": np.array(parents)}

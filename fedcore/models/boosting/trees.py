@@ -71,11 +71,10 @@ def is_valid(nodes: Weights, categories: NDArray[np.int64], outputs: int, max_de
         return False
     if not ((feature >= 0) & (feature < len(categories))).all() or not categories[feature[nodes["subset"].any(axis=1)]].all():
         return False
-    level = np.arange(outputs)
+    level, children = set(range(outputs)), left.tolist()
     for _ in range(max_depth):
-        children = left[level][left[level] > 0]
-        level = np.union1d(children, children + 1)
-    return not left[level].any()
+        level = {children[node] + side for node in level if children[node] for side in (0, 1)}
+    return not any(children[node] for node in level)
 
 
 def extends(nodes: Weights, earlier: Weights) -> bool:
@@ -111,7 +110,7 @@ def add_leaf_values(margins: NDArray[np.float64], nodes: Weights, trees: list[No
     for output, leaves in enumerate(trees):
         values = np.zeros(len(margins), np.float32)
         for leaf, rows in leaves.items():
-            values.put(rows, nodes["value"][leaf])
+            values[rows.astype(np.intp)] = nodes["value"][leaf]  # much faster than with int32
         margins[:, output] += values
 
 

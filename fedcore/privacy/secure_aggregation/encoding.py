@@ -81,6 +81,11 @@ class UploadSection(NamedTuple):
     first_word: int
     first_byte: int
 
+    @property
+    def is_integer_sum(self) -> bool:
+        """Whether this is an unweighted sum of int64, such as a histogram."""
+        return self.tensor.dtype == "I64" and self.digits == exact_digits(dtype_of(self.tensor), is_summed=True)
+
     def chunks(self) -> Iterator[tuple[int, int]]:
         """Yield the first flat index and the number of values of consecutive chunks."""
         size = CHUNK_WORDS // self.digits
@@ -170,7 +175,9 @@ class EncodedUpdate(SealedUpdate):
             weight = 1 if self._update.base.layout.is_summed(section.tensor) else self._update.samples
             for start, count in section.chunks():
                 new = self._update.weights.view(section.tensor, start, count)
-                if section.scale is None:
+                if section.is_integer_sum and kernels is not None:
+                    words = kernels.summed_terms(new)
+                elif section.scale is None:
                     words = _exact_words(dtype, new, weight, section.digits)
                 else:
                     old = self._update.base.view(section.tensor, start, count)
@@ -182,11 +189,6 @@ class EncodedUpdate(SealedUpdate):
 
 def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     """Return the weighted values in units of the dtype's lowest bit, as signed digits whose carries are not propagated."""
-    if dtype.code == "I64":  # sums and histograms; the high half carries the sign
-        integers, words = raw.view(dtype.native), np.zeros((raw.size, digits), np.int64)
-        np.bitwise_and(integers, DIGIT_MASK, out=words[:, 0])
-        np.right_shift(integers, DIGIT_BITS, out=words[:, 1])
-        return (words if weight == 1 else words * weight).ravel().view(np.uint64)
     if kernels is not None and dtype.kind is DtypeKind.FLOAT:
         return kernels.exact_terms(raw, dtype.mantissa_bits, weight, digits, _CONSTANT)
     rows, constant = np.arange(raw.size), np.zeros(raw.size, np.bool_)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from fedcore.privacy.secure_aggregation.encoding import CHUNK_WORDS
@@ -35,7 +36,7 @@ class Masks:
 
     def __init__(self, added: Iterable[bytes], subtracted: Iterable[bytes] = ()) -> None:
         self._streams = [(_stream(key), False) for key in added] + [(_stream(key), True) for key in subtracted]
-        self._memory = memoryview(bytearray(len(_ZEROS) + _BLOCK_BYTES))
+        self._memory = np.empty(len(_ZEROS) + _BLOCK_BYTES, np.uint8).data
 
     def apply(self, words: Words, width: int) -> None:
         """Add all masks to the next words of ``width`` bits, a contiguous uint64 array of shape (n,), in place."""

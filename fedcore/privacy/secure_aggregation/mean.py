@@ -104,7 +104,7 @@ class MaskedMean:
                 self._sums[group].fill(0)
 
         def add_chunks(chunks: Sequence[tuple[UploadSection, int, int]]) -> None:
-            memory = memoryview(bytearray(8 * CHUNK_WORDS))
+            memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
             for section, start, count in chunks:
                 piece = memory[: section.byte_offset(start + count) - section.byte_offset(start)]
                 for group, read_at, offset in sources:
@@ -117,7 +117,7 @@ class MaskedMean:
 
     def dump(self) -> Iterator[memoryview]:
         """Yield the sum of each group in the format of an upload, piece by piece. The memory of a piece is reused."""
-        memory = memoryview(bytearray(8 * CHUNK_WORDS))
+        memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
         for _, words in sorted(self._sums.items()):
             for section, start, count in self._chunks:
                 section.pack(words[section.word_range(start, count)], memory)
@@ -194,7 +194,8 @@ class MaskedMean:
         return [(index, samples) for index, samples in self.updates if self._group_of[index] in groups]
 
     def _pieces(self, groups: Sequence[int]) -> Iterator[MeanPiece]:
-        exact = [section for section in self._upload.sections if section.scale is None]
+        summed = self._integer_sums(groups)
+        exact = [section for section in self._upload.sections if section.scale is None and section.position not in summed]
         mean = ExactMean(self._base, only={section.position for section in exact})
         for section in exact:
             dtype = dtype_of(section.tensor)
@@ -206,7 +207,15 @@ class MaskedMean:
                         raise _invalid(section)
                     part.sum.merge(state)
         mean.updates = self._updates_of(groups)
-        return heapq.merge(mean.pieces(), self._scaled_pieces(groups, mean.samples), key=lambda piece: piece.index)
+        return heapq.merge(mean.pieces(), summed.values(), self._scaled_pieces(groups, mean.samples), key=lambda piece: piece.index)
+
+    def _integer_sums(self, groups: Sequence[int]) -> dict[int, MeanPiece]:
+        """Return the tensors that need neither a division nor rounding, by position. `ExactMean` reports those that overflow."""
+        if kernels is None or len(groups) > 1:
+            return {}
+        words, sections = self._sums[groups[0]], (one for one in self._upload.sections if one.is_integer_sum and one.tensor.values)
+        found = {one.position: kernels.summed_values(words[one.word_range(0, one.tensor.values)]) for one in sections}
+        return {position: MeanPiece(position, 0, raw) for position, raw in found.items() if raw is not None}
 
     def _has_constants(self, section: UploadSection, start: int, places: NDArray[np.int64]) -> bool:
         """Return whether the global model has an infinity or NaN at each of these ascending offsets from ``start``."""

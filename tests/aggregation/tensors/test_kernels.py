@@ -47,11 +47,14 @@ def test_unusable_library_is_ignored(tmp_path, content):
 
 
 @compiled
-@given(bits=arrays(np.uint32, st.integers(1, 200), elements=st.integers(0, 2**32 - 1)), start=st.integers(0, 130))
-def test_exponents_are_the_same(bits, start):
+@pytest.mark.parametrize("code", ["F32", "I64"])
+@given(data=st.data(), start=st.integers(0, 130))
+def test_exponents_are_the_same(code, data, start):
+    bits = data.draw(arrays(DTYPES[code].unsigned, st.integers(1, 200)))
+
     def exponents():
-        found = DTYPES["F32"].exponents(start + bits.size)
-        DTYPES["F32"].include(bits, start, found)
+        found = DTYPES[code].exponents(start + bits.size)
+        DTYPES[code].include(bits, start, found)
         return found.tolist()
 
     found = exponents()
@@ -79,6 +82,40 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
     written = version()
     with without_kernels():
         assert version() == written
+
+
+@compiled
+@given(
+    arrays(
+        np.int64,
+        st.tuples(st.integers(1, 4), st.integers(1, 20)),
+        elements=st.integers(-(2**63), 2**63 - 1) | st.sampled_from([-(2**63), -1, 1, 2**63 - 1]),
+    )
+)
+def test_masked_sums_of_int64_are_those_of_python(terms):
+    words, packed = np.zeros(3 * terms.shape[1], np.uint64), memoryview(bytearray(12 * terms.shape[1]))
+    keys = [bytes([member]) * 32 for member in range(len(terms))]
+    for key, values in zip(keys, terms, strict=True):
+        own = kernels.summed_terms(values)
+        Masks([key]).apply(own, 32)
+        ring.pack_digits(own, 3, packed)
+        ring.add_packed(words, packed, 32)
+    Masks([], keys).apply(words, 32)
+    expected, found = [sum(column) for column in terms.T.tolist()], kernels.summed_values(words)
+    if all(-(2**63) <= one < 2**63 for one in expected):
+        assert found.view(np.int64).tolist() == expected
+    else:
+        assert found is None
+
+
+@compiled
+@given(arrays(np.float64, st.integers(1, 40), elements=st.floats() | st.integers(-9, 9)), st.floats() | st.just(2.0))
+def test_gradients_are_rounded_as_by_numpy(values, unit):
+    steps = np.zeros((len(values), 2), np.int64)
+    with np.errstate(all="ignore"):
+        steps[:, 0] = np.nan_to_num(np.rint(values / unit).clip(-(2.0**62), 2.0**62))
+        kernels.quantize(steps[:, 1], values, unit)
+    np.testing.assert_array_equal(*steps.T)
 
 
 @given(arrays(np.uint64, st.tuples(st.just(2), st.integers(0, 40))), st.booleans(), st.sampled_from([32, 40]))
