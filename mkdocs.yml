@@ -10,7 +10,7 @@ use_directory_urls: false        # so that the pages also work from the disk
 theme:
   name: material
   font: false                    # use the reader's fonts; the site loads nothing from other hosts
-  features: [content.code.copy, navigation.indexes, navigation.sections, navigation.top, search.highlight, search.share, search.suggest, toc.follow]
+  features: [content.code.copy, navigation.indexes, navigation.sections, navigation.tabs, navigation.top, search.highlight, search.share, search.suggest, toc.follow]
   icon: {logo: material/scale-balance}
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -22,66 +22,86 @@ theme:
       primary: teal
       toggle: {icon: material/weather-sunny, name: Light}
 
-watch: [CHANGELOG.md, CONTRIBUTING.md, docs/site, examples]
+watch: [CHANGELOG.md, CONTRIBUTING.md, docs/site, examples, fedcore]
 
 exclude_docs: |
   /site/
 
 nav:
-  - Start:
-      - Overview: README.md
-      - Quick start: quickstart.md
-      - Your own model in 5 minutes: your-model.md
-      - From Python and notebooks: notebook.md
-      - Tutorial, a four-center trial: tutorial.md
-      - Examples: examples.md
-      - FAQ: faq.md
-  - Use:
-      - Concepts: concepts.md
-      - Evaluate a model: evaluation.md
-      - Validate a model elsewhere: validation.md
-      - Combining options: compatibility.md
-      - Glossary: glossary.md
-      - Simulated clients: simulation.md
-      - Sweeps and partitions: sweeps.md
-      - Set up a federation: sites.md
-      - The site console: console.md
-      - Run a site: site-policy.md
-      - Run a hub: hub.md
-      - Relays: relays.md
-      - What can the organizer learn?: disclosure.md
-      - Privacy and secure aggregation: privacy.md
-      - Differential privacy: differential-privacy.md
-      - Client-level privacy: client-level-privacy.md
-      - Outlier workers: odd-workers.md
-      - A training that hangs: stalls.md
-      - Write a strategy: strategies.md
-      - Your training script: scripts.md
-      - Coming from Flower: flower.md
-      - Tables and their formats: tables.md
-      - Federated statistics: statistics.md
-      - Regression and survival: regression.md
-      - Gradient-boosted trees: boosting.md
-      - Predict and export: prediction.md
-      - The live page: live-page.md
-      - Reports: reports.md
-      - The study report: study-report.md
-      - The run directory: run-directory.md
-      - Object storage: object-storage.md
-      - Trackers: trackers.md
-  - Operate:
-      - Install on Kubernetes: install.md
-      - Profiles: profiles.md
-      - From a folder to a cluster: submit.md
-      - Keep the model, continue a job: job-lifecycle.md
-      - Sites on a cluster: gateway.md
-      - EKS: eks.md
-      - Queue jobs until their quorum fits: gang-scheduling.md
-      - With other tools in the cluster: clusters.md
-      - Proxies: proxies.md
-      - kubectl fedjob: kubectl-fedjob.md
-      - Monitoring: monitoring.md
-      - Dashboards: dashboards.md
+  - Home: README.md
+  - Tutorials:
+      - Run your first job: tutorials/quickstart.md
+      - Train your own model: tutorials/your-model.md
+      - A multi-center study, start to finish: tutorials/study.md
+  - How-to guides:
+      - For researchers:
+          - Federate a training script: guides/scripts.md
+          - Fine-tune a language model with LoRA: guides/lora.md
+          - Run a Flower app: guides/flower.md
+          - Run jobs from Python or a notebook: guides/notebook.md
+          - Evaluate a model during training: guides/evaluation.md
+          - Watch a run and read its report: guides/reports.md
+          - Resume a run or add rounds: guides/continue.md
+          - Simulate many clients with non-IID data: guides/simulation.md
+          - Compare settings with a sweep: guides/sweeps.md
+          - Write your own algorithm: guides/strategies.md
+          - Add differential privacy: guides/differential-privacy.md
+          - Handle outliers and hung workers: guides/unreliable-workers.md
+      - For study organizers:
+          - Invite sites to a federation: guides/federation.md
+          - Run more jobs with the same sites: guides/hub.md
+          - Compute descriptive statistics: guides/statistics.md
+          - Fit a regression or survival model: guides/regression.md
+          - Train gradient-boosted trees: guides/boosting.md
+          - Validate a model at another site: guides/validation.md
+          - Make predictions and export a model: guides/prediction.md
+          - Write up a study for publication: guides/study-report.md
+      - For data stewards:
+          - Join a study and run your site: guides/join.md
+          - Review and approve a request: guides/approve.md
+          - See what has left your site: guides/history.md
+      - For platform engineers:
+          - Install on Kubernetes: guides/install.md
+          - Install on Amazon EKS: guides/eks.md
+          - Submit a project to a cluster: guides/submit.md
+          - Set up Prometheus and Grafana: guides/monitoring.md
+          - Store checkpoints and models: guides/storage.md
+          - Offer GPUs and data through profiles: guides/profiles.md
+          - Connect outside sites to a cluster: guides/gateway.md
+          - Queue jobs with gang scheduling: guides/gang-scheduling.md
+          - Work with meshes, policies and GitOps: guides/cluster-tools.md
+          - Connect through a proxy: guides/proxies.md
+          - Aggregate devices with a relay: guides/relays.md
+      - Troubleshoot a job: guides/troubleshooting.md
+  - Explanation:
+      - How a job works: explanation/concepts.md
+      - What can the organizer learn?: explanation/disclosure.md
+      - How secure aggregation works: explanation/secure-aggregation.md
+      - What differential privacy guarantees: explanation/differential-privacy.md
+      - Benchmarks: benchmarks.md
+      - Experiments: explanation/experiments.md
+      - FAQ: explanation/faq.md
+  - Reference:
+      - Python API: reference/api.md
+      - Command line: reference/cli.md
+      - Job fields: reference/job.md
+      - Option compatibility: reference/compatibility.md
+      - Project templates: reference/templates.md
+      - Client state and tensor roles: reference/client-state.md
+      - Script and trainer support: reference/scripts.md
+      - Flower support: reference/flower.md
+      - Model metrics and baselines: reference/evaluation.md
+      - Built-in analyses: reference/analyses.md
+      - Table formats: reference/tables.md
+      - Site policy: reference/site-policy.md
+      - Run directory and exit codes: reference/run-directory.md
+      - Helm chart: reference/chart.md
+      - Prometheus metrics: reference/metrics.md
+      - Dashboard panels: reference/dashboards.md
+      - Events: reference/events.md
+      - Wire protocol: reference/protocol.md
+      - Glossary: reference/glossary.md
+      - Changelog: checkout/CHANGELOG.md
   - Runbooks:
       - All alerts: runbooks/README.md
       - FedCoreQuorumLost: runbooks/FedCoreQuorumLost.md
@@ -97,33 +117,30 @@ nav:
       - FedCoreUpdatesRejected: runbooks/FedCoreUpdatesRejected.md
       - FedCoreUnauthorizedRequests: runbooks/FedCoreUnauthorizedRequests.md
       - FedCoreOperatorErrors: runbooks/FedCoreOperatorErrors.md
-  - Reference:
-      - Job fields: crd.md
-      - Events: events.md
-      - Metrics: metrics.md
-      - Protocol: protocol.md
-      - Changelog: checkout/CHANGELOG.md
-  - Design decisions:
-      - Overview: decisions/README.md
-      - Server model: decisions/server-model.md
-      - Data path: decisions/data-path.md
-      - The mean: decisions/exact-mean.md
-      - Lock file: decisions/requirements-lock.md
-  - Measurements:
-      - Overview: measurements/README.md
-      - Benchmarks: benchmarks.md
-      - On a cluster: measurements/cluster.md
-      - The paper's figures: paper.md
-      - Workload policies: measurements/workload.md
-      - Accuracy by number of workers: measurements/accuracy-vs-workers.md
-  - Contributing:
+  - Development:
       - Contributing: checkout/CONTRIBUTING.md
-      - Publish a release: publishing.md
-      - Architecture: architecture.md
+      - Architecture: development/architecture.md
+      - Design decisions: development/decisions.md
       - The test cluster: development/cluster.md
-      - How the documentation is tested: development/docs.md
+      - Write documentation: development/docs.md
+      - Publish a release: development/publishing.md
 
-plugins: [search, offline]
+plugins:
+  - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            docstring_style: numpy
+            docstring_section_style: list
+            filters: public
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js]   # makes the search work from the disk

@@ -202,7 +202,7 @@ def parser() -> argparse.ArgumentParser:
     workload.add_argument("--rounds", type=int, default=12)
     workload.add_argument("--repeats", type=int, default=3)
 
-    benches.add_parser("experiment", help="the figures of the paper (docs/paper.md); has its own --help")
+    benches.add_parser("experiment", help="the figures of the paper (docs/explanation/experiments.md); has its own --help")
 
     table = benches.add_parser("table", help="all benchmarks of docs/benchmarks.md, about ten minutes")
     table.add_argument("--write", default="docs/benchmarks.md", help="file to write (docs/benchmarks.md)")

@@ -1,7 +1,7 @@
 """Measure how evenly updates arrive with each workload policy: ``python -m bench workload``.
 
 Each run has four workers with speeds 1, 1/2, 1/4 and 1/8, and a quorum of 100 %. The spread of a round is (last - first) / median round
-trip of its accepted updates. The rows for docs/measurements/workload.md are on stderr.
+trip of its accepted updates. The rows for docs/explanation/experiments.md are on stderr.
 """
 
 from __future__ import annotations

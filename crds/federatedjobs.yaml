@@ -109,7 +109,7 @@ spec:
                           maxLength: 1024
                         x-kubernetes-list-type: atomic
                       processes:
-                        description: Processes of each worker, such as one per GPU. More than one are started with ``torchrun``.
+                        description: Processes of each worker, such as one per GPU. Multiple processes are started with ``torchrun``.
                         type: integer
                         minimum: 1
                         maximum: 64
@@ -151,9 +151,9 @@ spec:
                     type: string
                     enum: [aggregate, detailed]
                   stallSeconds:
-                    description: 'Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
+                    description: 'Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
 
-                      If unset, ten times the worker''s longest earlier training and at least 60 s, or a day for its first. It may be changed at any time.'
+                      If unset, ten times the worker''s longest earlier call and at least 60 s, or a day for its first. It may be changed at any time.'
                     type: integer
                     minimum: 1
                     maximum: 31536000
@@ -171,7 +171,7 @@ spec:
                   entrypoint:
                     description: 'Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers'' image.
 
-                      If unset, that of ``task.analysis``.'
+                      If unset, the strategy of ``task.analysis``.'
                     type: string
                     pattern: ^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$
                     maxLength: 256
@@ -197,7 +197,7 @@ spec:
                       maxLength: 64
                     x-kubernetes-list-type: atomic
                   timeoutSeconds:
-                    description: Time limit of the strategy's work in one round, after which the job fails with StrategyFailed.
+                    description: Time limit for the strategy's work in one round, after which the job fails with StrategyFailed.
                     type: integer
                     minimum: 1
                     maximum: 604800
@@ -217,12 +217,12 @@ spec:
                     maxLength: 2000
                     default: ''
                   contact:
-                    description: Who asks, and how to reach them.
+                    description: Who is asking, and how to reach them.
                     type: string
                     maxLength: 300
                     default: ''
                   ethicsReference:
-                    description: Reference of the ethics approval.
+                    description: Reference number of the ethics approval.
                     type: string
                     maxLength: 200
                     default: ''
@@ -251,7 +251,7 @@ spec:
                       maxLength: 253
                     x-kubernetes-list-type: atomic
                   sha256:
-                    description: SHA-256 of the whole file. A pod does not run files with another digest.
+                    description: SHA-256 of the whole file. A pod does not run files with a different digest.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
@@ -266,7 +266,7 @@ spec:
                       maxLength: 256
                     x-kubernetes-list-type: atomic
                   forSites:
-                    description: Offer the archive to the job's sites, because it has the task's code. Otherwise they never get it.
+                    description: Offer the archive to the job's sites, because it contains the task's code. Otherwise they never get it.
                     type: boolean
                 required: [configMaps, sha256]
               rounds:
@@ -299,7 +299,7 @@ spec:
                     maximum: 100
                     default: 0
                   image:
-                    description: Container image of the workers. If unset, that of the job's profile applies.
+                    description: Container image of the workers. If unset, the image in the job's profile is used.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -514,7 +514,7 @@ spec:
                     minimum: 0
                     maximum: 3600
                   roundTimeoutSeconds:
-                    description: Time limit of a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
+                    description: Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
                     type: integer
                     minimum: 1
                     maximum: 604800
@@ -755,7 +755,7 @@ spec:
                     keep: 3
                 properties:
                   image:
-                    description: Container image of the coordinator. If unset, that of the job's profile applies.
+                    description: Container image of the coordinator. If unset, the image in the job's profile is used.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -792,7 +792,7 @@ spec:
                         pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
                         maxLength: 400
                       whenDeleted:
-                        description: What happens to the claim that the operator has created when the job is deleted, also by its TTL. If unset, ``Retain``.
+                        description: What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, ``Retain``.
                         type: string
                         enum: [Retain, Delete]
                       ephemeral:
@@ -844,7 +844,7 @@ spec:
                 minimum: 0
                 maximum: 604800
               activeDeadlineSeconds:
-                description: Time limit of the job. It is reset when a job is resumed or continued.
+                description: Time limit for the job. It is reset when a job is resumed or continued.
                 type: integer
                 minimum: 1
                 maximum: 31536000
@@ -1039,7 +1039,7 @@ spec:
               rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is a server optimizer already; remove one of the two'
+            - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is already a server optimizer; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi''])'
             - message: 'aggregation.maxShare cannot be used with quorum.lateRounds: it currently needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.quorum.lateRounds) && self.quorum.lateRounds != 0)'
@@ -1114,7 +1114,7 @@ spec:
                 type: string
                 enum: ['', Pending, Suspended, Queued, Starting, Running, Degraded, Succeeded, Failed]
               lastHeartbeatTime:
-                description: Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec.
+                description: The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec.
                 type: string
                 format: date-time
               startTime:
@@ -1159,7 +1159,7 @@ spec:
                 type: integer
                 minimum: 0
               continuation:
-                description: The latest time that the job was continued after its end. Restarts and disruptions are counted from then.
+                description: The latest time that the job was continued after it ended. Restarts and disruptions are counted from then.
                 type: object
                 properties:
                   count:
@@ -1230,7 +1230,7 @@ spec:
                     type: object
                     properties:
                       reason:
-                        description: Reason for the end, for example OOMKilled, Evicted or Deleted.
+                        description: Why it ended, for example OOMKilled, Evicted or Deleted.
                         type: string
                         maxLength: 128
                       exitCode:
@@ -1241,7 +1241,7 @@ spec:
                         type: string
                         maxLength: 512
                       time:
-                        description: Time of the end.
+                        description: Time at which it ended.
                         type: string
                         format: date-time
                     required: [reason, time]
@@ -1330,7 +1330,7 @@ spec:
                       type: object
                       properties:
                         reason:
-                          description: Reason for the end, for example OOMKilled, Evicted or Deleted.
+                          description: Why it ended, for example OOMKilled, Evicted or Deleted.
                           type: string
                           maxLength: 128
                         exitCode:
@@ -1341,7 +1341,7 @@ spec:
                           type: string
                           maxLength: 512
                         time:
-                          description: Time of the end.
+                          description: Time at which it ended.
                           type: string
                           format: date-time
                       required: [reason, time]
@@ -1543,11 +1543,11 @@ spec:
                           type: string
                           maxLength: 128
                         reason:
-                          description: Why it does not take part at the moment, for example because it has yet to approve.
+                          description: Why it is not taking part at the moment, for example because it has yet to approve.
                           type: string
                           maxLength: 512
                         note:
-                          description: The start of its note. Its FederatedSite has all of it.
+                          description: The start of its note. Its FederatedSite contains the full text.
                           type: string
                           maxLength: 512
                       required: [site]
@@ -1561,7 +1561,7 @@ spec:
                 type: object
                 properties:
                   reason:
-                    description: Reason for the end.
+                    description: Reason for ending the job.
                     type: string
                     maxLength: 128
                   message:
@@ -1582,7 +1582,7 @@ spec:
                 type: object
                 properties:
                   reason:
-                    description: Reason for the end.
+                    description: Reason for ending the job.
                     type: string
                     maxLength: 128
                   rounds:
@@ -1637,7 +1637,7 @@ spec:
                     type: integer
                     minimum: 0
                   workersLostState:
-                    description: Number of workers that lost their client state and went on from the initial one.
+                    description: Number of workers that lost their client state and continued from the initial state.
                     type: integer
                     minimum: 0
                 required: [reason]

@@ -1,4 +1,4 @@
-# For EKS (docs/eks.md). The profile gives each worker a GPU on a spot node.
+# For EKS (docs/guides/eks.md). The profile gives each worker a GPU on a spot node.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

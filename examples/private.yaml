@@ -1,4 +1,4 @@
-# Handwritten digits with differential privacy: no update reveals much about any single image (docs/differential-privacy.md).
+# Handwritten digits with differential privacy: no update reveals much about any single image (docs/guides/differential-privacy.md).
 # fedcore run examples/private.yaml needs pip install '.[torch,privacy]' in this checkout.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob

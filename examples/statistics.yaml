@@ -1,4 +1,4 @@
-# Federated statistics of all sites' tables. Each site needs a policy whose dataset allows these columns; see docs/statistics.md.
+# Federated statistics of all sites' tables. Each site needs a policy whose dataset allows these columns; see docs/guides/statistics.md.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

@@ -3,30 +3,26 @@
 The public API consists of the names in ``__all__`` of this package and of the modules below. Everything else is private, and may change
 without notice.
 
-=========================== ======================================================================
-`fedcore.tasks`             write a task: a worker's data, and how it trains and evaluates a model
-`fedcore.tasks.mnist`       the demo tasks and their data
-`fedcore.tasks.statistics`  the task that describes a site's table
-`fedcore.strategy`          write a strategy: the server's side of an algorithm
-`fedcore.metrics`           metrics that equal those of the pooled data
-`fedcore.models.statistics` the strategy that pools the statistics of the sites' tables
-`fedcore.models.regression` regression and survival analysis from a formula
-`fedcore.models.boosting`   gradient-boosted trees
-`fedcore.models.network`    a neural network on tables
-`fedcore.prediction`        apply a finished model to a table
-=========================== ======================================================================
+- `fedcore.tasks`: write a task: a worker's data, and how it trains and evaluates a model
+- `fedcore.tasks.mnist`: the demo tasks and their data
+- `fedcore.tasks.statistics`: the task that describes a site's table
+- `fedcore.strategy`: write a strategy: the server's side of an algorithm
+- `fedcore.metrics`: metrics that equal those of the pooled data
+- `fedcore.models.statistics`: the strategy that pools the statistics of the sites' tables
+- `fedcore.models.regression`: regression and survival analysis from a formula
+- `fedcore.models.boosting`: gradient-boosted trees
+- `fedcore.models.network`: a neural network on tables
+- `fedcore.prediction`: apply a finished model to a table
 
-============= =========================================================================
-`run`         trains a model on this computer, from a notebook, a script or a program
-`Run`         a run on this computer: its rounds, its weights, and its job for a cluster
-`RunError`    raised if a run cannot start, or fails
-`epochs`      lets the loop of a training script take part in a job
-`log`         reports metrics from inside that loop
-`federate`    lets a trainer of Hugging Face, Lightning or Keras take part in a job
-`__version__` version of FedCore, with a checksum of its sources
-============= =========================================================================
+- `run`: trains a model on this computer, from a notebook, a script or a program
+- `Run`: a run on this computer: its rounds, its weights, and its job for a cluster
+- `RunError`: raised if a run cannot start, or fails
+- `epochs`: lets the loop of a training script take part in a job
+- `log`: reports metrics from inside that loop
+- `federate`: lets a trainer of Hugging Face, Lightning or Keras take part in a job
+- `__version__`: version of FedCore, with a checksum of its sources
 
-A tracker needs no import: it is any class with the methods that docs/trackers.md describes.
+A tracker needs no import: it is any class with the methods that docs/guides/reports.md describes.
 """
 
 from fedcore.version import build_version as _build_version

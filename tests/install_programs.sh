@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install the programs that some tests start beside Python: a Ruby with its XML-RPC client, Prometheus (with promtool and Pushgateway),
-# Chromium, the terminal tmux, and the proxies of docs/proxies.md.
+# Chromium, the terminal tmux, and the proxies of docs/guides/proxies.md.
 # Only root can, with apt; otherwise the tests that need them are left out, and the summary says so. With CI set, that is an error.
 set -u
 missing=""

@@ -15,7 +15,7 @@ import fedcore
 from fedcore.tasks.entrypoint import CHECK
 
 REPOSITORY = Path(__file__).parents[1]
-PUBLIC_MODULES = ["fedcore", *re.findall(r"^`(fedcore\.[\w.]+)`", fedcore.__doc__, re.MULTILINE)]
+PUBLIC_MODULES = ["fedcore", *re.findall(r"^- `(fedcore\.[\w.]+)`", fedcore.__doc__, re.MULTILINE)]
 MODULES_WITH_EXAMPLES = [
     ".".join(path.relative_to(REPOSITORY).with_suffix("").parts).removesuffix(".__init__")
     for path in sorted(REPOSITORY.glob("fedcore/**/*.py"))
@@ -118,7 +118,7 @@ def test_examples_in_docstrings(module, tmp_path, monkeypatch):
 
 
 def test_documentation_and_examples_import_only_public_names():
-    patterns = ["README.md", "docs/*.md", "examples/**/*.py", "examples/*.ipynb", "fedcore/cli/templates/**/*.py"]
+    patterns = ["README.md", "docs/**/*.md", "examples/**/*.py", "examples/*.ipynb", "fedcore/cli/templates/**/*.py"]
     imported = {
         f"{module}.{name.strip()}"
         for pattern in patterns

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 Json: TypeAlias = dict[str, Any]
 
 FOLDER: Final = Path(__file__).parents[1] / "fedcore/files/dashboards"
-PAGE: Final = DOCS / "dashboards.md"
+PAGE: Final = DOCS / "reference/dashboards.md"
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 _WIDTH: Final = 24
 """Width of the page in columns."""
@@ -35,7 +35,7 @@ def render(board: Json) -> str:
 
 
 def explained(page: str, board: Json) -> str:
-    """Return docs/dashboards.md with a dashboard's panel table regenerated."""
+    """Return docs/reference/dashboards.md with a dashboard's panel table regenerated."""
     return fill(
         page, f"panels of {board['uid']}", ("panel", "shows"), ((panel["title"], panel["description"]) for panel in board["panels"])
     )

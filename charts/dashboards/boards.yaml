@@ -1,4 +1,4 @@
-# The Grafana dashboards. `make dashboards` generates their JSON for the chart, and the tables of docs/dashboards.md. The names are Grafana's own.
+# The Grafana dashboards. `make dashboards` generates their JSON for the chart, and the tables of docs/reference/dashboards.md. The names are Grafana's own.
 # In queries, <name> stands for one of these parts. $window is a variable, because Grafana's $__rate_interval covers only four scrapes: if a
 # round takes longer, that range often contains no update, and quantiles have gaps.
 parts:

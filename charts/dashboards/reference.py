@@ -1,4 +1,4 @@
-"""Write the tables of docs/metrics.md from the metrics of coordinator, worker and operator: ``python -m charts.dashboards.reference``."""
+"""Write the tables of docs/reference/metrics.md from the metrics catalogs: ``python -m charts.dashboards.reference``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedcore_operator.metrics.catalogue import CATALOGUE as OPERATOR
 if TYPE_CHECKING:
     from fedcore._util.process.metrics import Label, MetricDefinition
 
-PAGE = DOCS / "metrics.md"
+PAGE = DOCS / "reference/metrics.md"
 _BUCKETS = {ROUNDS: "ROUNDS", OPERATIONS: "OPERATIONS", EPOCHS: "EPOCHS"}
 
 

@@ -1,4 +1,4 @@
-policy: ""                         # what this site allows: --set-file policy=site.yaml (docs/sites.md). It must contain the hub's key unless hubKey is set
+policy: ""                         # what this site allows: --set-file policy=site.yaml (docs/guides/federation.md). It must contain the hub's key unless hubKey is set
 hub: ""                            # URL of the organizer's hub; empty: all hubs in the policy
 hubKey: ""                         # public key of that hub
 keySecret: fedcore-site            # Secret with the site's key: kubectl create secret generic fedcore-site --from-file hospital-a.key

@@ -30,7 +30,7 @@ operatorNetworkPolicy: true        # create a NetworkPolicy for the operator's o
 dns:
   - {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}, podSelector: {matchLabels: {k8s-app: kube-dns}}}
 
-# Where the pods of a job run and what they may access (docs/profiles.md). A job names one in spec.profile, or gets default.
+# Where the pods of a job run and what they may access (docs/guides/profiles.md). A job names one in spec.profile, or gets default.
 # Every other profile lists the namespaces that may use it, and inherits from default what it does not set.
 profiles:
   default:
@@ -63,7 +63,7 @@ jobs:
   # Names that jobs may use; * matches any characters. serviceAccounts and secrets always apply, images and claims unless templates is any.
   # variables and scripts apply unless templates is any or projects.allow is always.
   allowed: {images: ["*"], serviceAccounts: [], secrets: [], claims: [], variables: [], scripts: []}
-  projects:                        # code that `kubectl fedjob submit` ships to pods (docs/submit.md)
+  projects:                        # code that `kubectl fedjob submit` ships to pods (docs/guides/submit.md)
     allow: auto                    # auto: if templates is any; always; never
     index:
       url: ""                      # package index for requirements that the image lacks. Empty: such projects are refused
@@ -72,13 +72,13 @@ jobs:
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level, and no jobs but those of `helm test`
   logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
-  gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/gang-scheduling.md)
+  gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/gang-scheduling.md)
   networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
 
 # `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default.
 test: {namespace: ""}
 
-# One address for the sites of all jobs (docs/gateway.md).
+# One address for the sites of all jobs (docs/guides/gateway.md).
 gateway:
   enabled: false
   host: ""                         # its host name, for example fl.example.org

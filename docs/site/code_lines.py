@@ -1,4 +1,4 @@
-"""Count lines of code, for docs/examples.md: ``python docs/site/code_lines.py FILE...``.
+"""Count lines of code, for docs/reference/templates.md: ``python docs/site/code_lines.py FILE...``.
 
 A statement is one line, however it is broken into lines. Comments, docstrings and empty lines do not count.
 """

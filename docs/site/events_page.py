@@ -1,4 +1,4 @@
-"""Generate docs/events.md from `fedcore.protocol.events`: ``make events``."""
+"""Generate docs/reference/events.md from `fedcore.protocol.events`: ``make events``."""
 
 from __future__ import annotations
 

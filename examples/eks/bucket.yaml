@@ -1,4 +1,4 @@
-# Values of the chart that keep all runs in S3, with managed node groups or Auto Mode. Replace bucket and region; see docs/eks.md.
+# Values of the chart that keep all runs in S3, with managed node groups or Auto Mode. Replace bucket and region; see docs/guides/eks.md.
 profiles:
   default:
     bucket: s3://my-bucket/runs

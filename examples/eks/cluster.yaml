@@ -1,4 +1,4 @@
-# An EKS cluster for FedCore: eksctl create cluster -f examples/eks/cluster.yaml. docs/eks.md explains each part.
+# An EKS cluster for FedCore: eksctl create cluster -f examples/eks/cluster.yaml. docs/guides/eks.md explains each part.
 apiVersion: eksctl.io/v1alpha5
 kind: ClusterConfig
 metadata:

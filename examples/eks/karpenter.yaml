@@ -1,5 +1,5 @@
 # For Karpenter 1.x, which adds GPU nodes when the workers of the profile gpu-spot need them, and removes them afterwards. Coordinators stay
-# on the on-demand node group. Replace fedcore with the name of your cluster. The nodes need NVIDIA's device plugin: see docs/eks.md.
+# on the on-demand node group. Replace fedcore with the name of your cluster. The nodes need NVIDIA's device plugin: see docs/guides/eks.md.
 apiVersion: karpenter.k8s.aws/v1
 kind: EC2NodeClass
 metadata:

@@ -1,5 +1,5 @@
 # Prometheus for jobs on this machine, without Kubernetes: prometheus --config.file=examples/monitoring/prometheus.yaml
-# See docs/monitoring.md.
+# See docs/guides/monitoring.md.
 global:
   scrape_interval: 5s              # short, because rounds may be short
   evaluation_interval: 15s

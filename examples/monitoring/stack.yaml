@@ -1,4 +1,4 @@
-# Values of kube-prometheus-stack with which it finds FedCore's monitors, alerts and dashboards; see docs/monitoring.md.
+# Values of kube-prometheus-stack with which it finds FedCore's monitors, alerts and dashboards; see docs/guides/monitoring.md.
 prometheus:
   prometheusSpec:                          # use the monitors and rules of all releases, not only those of this one
     podMonitorSelectorNilUsesHelmValues: false

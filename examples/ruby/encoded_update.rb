@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-# An update of float32 tensors as integers for secure aggregation. docs/protocol.md in the repository has the format.
+# An update of float32 tensors as integers for secure aggregation. docs/reference/protocol.md in the repository has the format.
 class EncodedUpdate
   EXACT_BYTES = 40
   NO_CHANGE = -1100

@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-# A member in FedCore's secure aggregation protocol, using Ruby's own OpenSSL. docs/privacy.md in the repository has the formats.
+# A member in FedCore's secure aggregation protocol, using Ruby's own OpenSSL. docs/reference/protocol.md in the repository has the formats.
 # It has no roster and no persistent state, so it is protected against a curious coordinator, but not one that creates fake workers.
 
 require "openssl"

@@ -9,9 +9,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def count(number: int, noun: str) -> str:
-    """Return a number with its noun: ``1 round``, ``2 rounds``."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+def count(number: float, singular: str, plural: str | None = None, *, commas: bool = False) -> str:
+    """Return a number with the words that agree with it: ``1 round``, ``0.5 epochs``. ``commas`` separates thousands."""
+    shown = f"{number:g}" if isinstance(number, float) else format(number, "," if commas else "")
+    return f"{shown} {singular}" if shown == "1" else f"{shown} {plural or singular + 's'}"
 
 
 def first_names(names: Sequence[str], limit: int) -> str:

@@ -75,7 +75,7 @@ class MemoryBudget:
         worst = int(np.argmax([part.sum() for part in np.split(planes, self._ends[:-1])]))
         return (
             f"its values differ so much from the global model, most in tensor {self._layout.tensors[worst].name!r}, that exact sums "
-            f"would need {alone / 1e6:.0f} MB more; allowed: {self._limit / 1e6:.0f} MB. Has the training diverged?"
+            f"would need {alone / 1e6:.0f} MB more; allowed: {self._limit / 1e6:.0f} MB. Has training diverged?"
         )
 
     def add(self, update: Checked) -> None:

@@ -1,6 +1,6 @@
 """Exact sums as a safetensors file, so that groups of updates can be summed on different machines.
 
-The mean of merged partial sums is bit-identical to the mean of all their updates. docs/protocol.md describes the format.
+The mean of merged partial sums is bit-identical to the mean of all their updates. docs/reference/protocol.md describes the format.
 """
 
 from __future__ import annotations

@@ -82,8 +82,8 @@ def evaluation_project(run: str, project: Path | None, *, best: bool, ships: boo
             raise ValueError(str(error)) from None
         workers, named = job.spec.workers, {name.strip() for name in sites.split(",")}
         if trained := [site.name for site in workers.sites if site.name in named and min(site.slots) < workers.trainers]:
-            problem = "so the results are optimistic unless the dataset has other rows now; this is not an external validation"
-            print(f"warning: {', '.join(trained)} took part in the training, {problem}", file=sys.stderr)
+            problem = "so the results are optimistic unless the dataset now contains different rows; this is not an external validation"
+            print(f"warning: {', '.join(trained)} took part in training, {problem}", file=sys.stderr)
         folder.mkdir(exist_ok=True)
         if ships:
             _copy_code(code, folder)
@@ -96,7 +96,7 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
     """Return a job in which one worker evaluates a model with the task that has trained it. Raise ValueError if that task cannot."""
     entrypoint = job.spec.task.worker_entrypoint
     if entrypoint == BUILT_IN_ANALYSES["statistics"].task:
-        raise ValueError(f"{job.name} has computed statistics, and has no model to evaluate")
+        raise ValueError(f"{job.name} computed statistics, so it has no model to evaluate")
     if entrypoint.startswith(FLOWER_ENTRYPOINTS):
         raise ValueError(f"{job.name} is a Flower app, which evaluates only through its own strategy")
     spec = job.spec.model_dump(mode="json", by_alias=True, include=_KEPT, exclude_defaults=True)

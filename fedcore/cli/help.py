@@ -13,7 +13,7 @@ def placeholder(annotation: object) -> str:
     return next((word for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER")) if kind in names), "TEXT")
 
 
-def _set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
+def set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
     """Replace the Python types that typer shows by default, such as ``<bool>`` for a flag and ``<list[int]>``."""
     for option in command.get_params(context):
         if option.param_type_name == "option" and option.metavar is None:
@@ -26,7 +26,7 @@ class CliCommand(TyperCommand):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""
-        _set_placeholders(self, ctx)
+        set_placeholders(self, ctx)
         # typer keeps the line breaks of a docstring in all paragraphs but the first.
         self.help = "\n\n".join(" ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n"))
         super().format_help(ctx, formatter)
@@ -45,7 +45,7 @@ class CliGroup(TyperGroup):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""
-        _set_placeholders(self, ctx)
+        set_placeholders(self, ctx)
         for title, names in self.sections.items():
             for name in names:
                 setattr(self.commands[name], "rich_help_panel", title)  # noqa: B010 - typer's commands have it, but not their base class

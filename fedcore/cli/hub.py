@@ -82,7 +82,7 @@ def _show_sites(hub: HubDirectory) -> None:
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub init --address https://fl.example.org:8470 --sites a,b,c[/bold]")
 def init(
     *,
-    address: Annotated[str, typer.Option(metavar="URL", help="Where the sites reach this machine, as https://HOST:PORT.")],
+    address: Annotated[str, typer.Option(metavar="URL", help="Address at which sites reach this machine, as https://HOST:PORT.")],
     sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Names of the sites.")],
     hub_dir: _HubDir = _HUB,
 ) -> None:
@@ -101,7 +101,7 @@ def serve(
     host: Annotated[
         str | None, typer.Option(envvar="FEDCORE_HOST", help="Address to listen on. Default: all interfaces, or loopback for localhost.")
     ] = None,
-    port: Annotated[int | None, typer.Option(min=1, max=65535, help="Port to listen on. Default: that of the hub's address.")] = None,
+    port: Annotated[int | None, typer.Option(min=1, max=65535, help="Port to listen on. Default: the port in the hub's address.")] = None,
     page_port: Annotated[
         int | None, typer.Option(min=0, max=65535, help="Port of the live page, on loopback. Default: 9464, or another free port.")
     ] = None,
@@ -109,7 +109,7 @@ def serve(
 ) -> None:
     """Run the hub until it is stopped.
 
-    Its jobs continue when it is started again, also after a crash.
+    Its jobs continue when it is restarted, even after a crash.
     """
     from fedcore.hub.server import serve as serve_now
     from fedcore.sites.invitation import Reply
@@ -132,7 +132,7 @@ def list_sites(*, hub_dir: _HubDir = _HUB) -> None:
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub invite hospital-d[/bold]")
 def invite(sites: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names of the sites.")], *, hub_dir: _HubDir = _HUB) -> None:
-    """Invite further sites.
+    """Invite more sites.
 
     Writes a new invitation. The sites that have joined do not need it.
     """
@@ -142,14 +142,14 @@ def invite(sites: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore hub admit hospital-d.reply[/bold]")
 def admit(
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY", help="Files that fedcore site join has written.")],
+    replies: Annotated[list[Path], typer.Argument(metavar="REPLY", help="Reply files written by fedcore site join.")],
     *,
     replace: Annotated[bool, typer.Option("--replace", help="Accept a site's new key, and lock out its old one.")] = False,
     hub_dir: _HubDir = _HUB,
 ) -> None:
-    """Accept the replies of sites.
+    """Admit sites by accepting their replies.
 
-    Compare each fingerprint with the site by phone. The hub needs no restart.
+    Compare each fingerprint with the site by phone. You do not need to restart the hub.
     """
     with _opening(hub_dir) as hub:
         hub.admit(replies, replace=replace)
@@ -176,7 +176,7 @@ def resume(
 ) -> None:
     """Continue a job from its latest checkpoint.
 
-    The job may have failed or been stopped. One that has succeeded needs more rounds.
+    Works for failed and stopped jobs. To continue a job that succeeded, increase --rounds.
     """
     from fedcore.cli import hub_jobs
 
@@ -187,7 +187,7 @@ def resume(
 def submit(
     project: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder containing job.yaml, or a job file in the project's folder.")],
     *,
-    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Sites that train. Default: all that do not validate.")] = "",
+    sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Sites that train. Default: all except the validation sites.")] = "",
     validation_sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Sites that only evaluate the model.")] = "",
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")

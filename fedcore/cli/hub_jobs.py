@@ -83,7 +83,7 @@ def _announce(spec: Spec, archive: ProjectArchive | None) -> None:
         if archive.secrets:
             _say(f"note: left out, because they look like credentials: {', '.join(archive.secrets)}")
         if data := find_data_files(archive.names):
-            _say(f"warning: these look like data: {first_names(data, 12)}; files that are named in .fedcoreignore stay here")
+            _say(f"warning: these look like data: {first_names(data, 12)}; files listed in .fedcoreignore stay here")
             if sys.stdin.isatty() and sys.stderr.isatty() and not typer.confirm("Send them to the sites?", err=True):
                 raise ValueError("nothing was submitted")
     elif (entrypoint := spec.task.worker_entrypoint).startswith(ANALYSES):
@@ -99,7 +99,7 @@ def resume(run: str, rounds: int | None, *, detach: bool) -> int:
     except NoRunError as error:
         raise ValueError(str(error)) from None
     if job is None:
-        raise ValueError(f"{run} is not a job of a hub; `fedcore why {run}` says how to continue it")
+        raise ValueError(f"{run} is not a hub job; `fedcore why {run}` says how to continue it")
     job.resume(rounds)
     return attach(job, detach=detach)
 
@@ -155,7 +155,7 @@ def resume_command(job: HubJob) -> str:
 def stop(job: HubJob) -> int:
     """End a job, wait until the hub has done so, and return an exit code."""
     if job.current_status().has_ended:
-        _say(f"{job.id} has ended already")
+        _say(f"{job.id} has already ended")
         return 0
     job.stop()
     deadline = time.monotonic() + _STOP_SECONDS

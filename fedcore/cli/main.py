@@ -258,10 +258,12 @@ def evaluate(
     context: typer.Context,
     finished: Annotated[str, typer.Argument(metavar="RUN", help="Run directory, name of a hub's job, or latest.")],
     *,
-    data: Annotated[Path | None, typer.Option(exists=True, help="Evaluate on this computer, on this table or folder.")] = None,
+    data: Annotated[Path | None, typer.Option(exists=True, help="Evaluate locally on this table or folder.")] = None,
     sites: Annotated[str, typer.Option(metavar="NAME,NAME", help="Evaluate at these sites of your hub.")] = "",
     best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
-    project: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code. Default: that of the run.")] = None,
+    project: Annotated[
+        Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code. Default: the folder that the run used.")
+    ] = None,
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,
@@ -336,8 +338,8 @@ def sweep(
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
 
 
-_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or a job of your hub. Default: the newest.")]
-_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, s3:// location, or a job of your hub. Default: the newest.")]
+_Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or a job on your hub. Default: the newest.")]
+_Stored = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, s3:// location, or a job on your hub. Default: the newest.")]
 
 
 @contextmanager
@@ -357,7 +359,7 @@ def _finding_run() -> Iterator[None]:
 
 @_command("list", epilog="Example: [bold]fedcore list[/bold]")
 def list_(
-    folder: Annotated[Path | None, typer.Argument(help="Folder with run directories, or of a hub. Default: runs/ and hub/.")] = None,
+    folder: Annotated[Path | None, typer.Argument(help="Folder of run directories, or a hub directory. Default: runs/ and hub/.")] = None,
 ) -> None:
     """List the runs and hub jobs on this computer."""
     from fedcore.cli.runs import list_runs
@@ -429,7 +431,7 @@ def stop(run: _Latest = "latest") -> None:
 @_command(epilog="Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation --study study.html[/bold]")
 def report(
     runs: Annotated[
-        list[str] | None, typer.Argument(metavar="RUN", help="Run directories, s3:// locations, or jobs of your hub. Default: the newest.")
+        list[str] | None, typer.Argument(metavar="RUN", help="Run directories, s3:// locations, or jobs on your hub. Default: the newest.")
     ] = None,
     study: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a study report. Default for several runs: study.html.")] = None,
     title: Annotated[str | None, typer.Option(metavar="TEXT", help="Title of the study report.")] = None,
@@ -451,10 +453,9 @@ def report(
 
 
 _Model = Annotated[
-    str, typer.Argument(metavar="RUN", help="Run directory, job of your hub, a site's job folder, model.safetensors, or latest.")
+    str, typer.Argument(metavar="RUN", help="Run directory, job on your hub, a site's job folder, model.safetensors, or latest.")
 ]
 _Best = Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")]
-_Treatment = Annotated[str, typer.Option(metavar="error|missing", help="Refuse them, or treat them as missing values.")]
 
 
 @_command(epilog="Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o risks.csv[/bold]")
@@ -462,15 +463,21 @@ def predict(
     run: _Model,
     table: Annotated[Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")],
     *,
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="CSV or Parquet file. Default: standard output.")] = None,
-    keep: Annotated[list[str] | None, typer.Option(metavar="COLUMN", help="Copy a column, such as an identifier. Repeatable.")] = None,
+    output: Annotated[Path | None, typer.Option("--output", "-o", help="CSV or Parquet file to write. Default: standard output.")] = None,
+    keep: Annotated[
+        list[str] | None, typer.Option(metavar="COLUMN", help="Copy a column, such as an ID, to the output. Repeatable.")
+    ] = None,
     best: _Best = False,
-    unknown_categories: _Treatment = "error",
-    absent_columns: _Treatment = "error",
+    unknown_categories: Annotated[
+        str, typer.Option(metavar="error|missing", help="Refuse unknown categories, or treat them as missing values.")
+    ] = "error",
+    absent_columns: Annotated[
+        str, typer.Option(metavar="error|missing", help="Refuse a table that lacks a column, or treat its values as missing.")
+    ] = "error",
 ) -> None:
     """Apply a finished model to a table.
 
-    Works for regressions, boosting and table networks, with the preprocessing of their training.
+    Works for regressions, boosting and table networks, with the same preprocessing as in training.
 
     Exit codes: 0 written, 2 there is no such model, or the table does not fit it.
     """
@@ -483,12 +490,14 @@ def predict(
 def export(
     run: _Model,
     *,
-    output: Annotated[Path, typer.Option("--output", "-o", metavar="FOLDER", help="A new folder.")] = Path("exported-model"),
+    output: Annotated[Path, typer.Option("--output", "-o", metavar="FOLDER", help="Output folder. It must be new or empty.")] = Path(
+        "exported-model"
+    ),
     best: _Best = False,
 ) -> None:
-    """Write a folder that predicts without FedCore.
+    """Export a model for use without FedCore.
 
-    It has a regression, boosting model or table network in a standard format, its preprocessing, predict.py and a model card.
+    The folder contains a regression, boosting model or table network in a standard format, its preprocessing, predict.py and a model card.
 
     Exit codes: 0 written, 2 there is no such model, or the folder cannot be written.
     """
@@ -510,7 +519,9 @@ def stats(
     person: Annotated[
         str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is a person.")
     ] = None,
-    min_count: Annotated[int, typer.Option(min=1, help="Suppress statistics of fewer people; 1 suppresses nothing.")] = 10,
+    min_count: Annotated[
+        int, typer.Option(min=1, help="Suppress statistics that cover fewer people than this; 1 suppresses nothing.")
+    ] = 10,
     json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Summarize the columns of tables.
@@ -599,7 +610,7 @@ def init(
 ) -> None:
     """Create a project from a template.
 
-    The project runs as it is. It has a job.yaml, the code of its task, a Dockerfile and a README.
+    The project is ready to run. It contains a job.yaml, the code of its task, a Dockerfile and a README.
     """
     from pathlib import Path as RealPath
 
@@ -668,7 +679,7 @@ def strategy(
 
 @app.command(hidden=True)
 def unpack(
-    command: Annotated[list[str], typer.Argument(help="The command of fedcore to run afterwards.")],
+    command: Annotated[list[str], typer.Argument(help="The fedcore command to run afterwards.")],
     *,
     parts: Annotated[Path, typer.Option(help="Folder with the parts of the archive.")],
     sha256: Annotated[str, typer.Option(help="Digest of the archive.")],

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Literal
 from urllib.request import ProxyHandler, build_opener
 
-from fedcore._util.text import first_names
+from fedcore._util.text import count, first_names
 from fedcore.cli import hub_jobs
 from fedcore.hub.directory import HubDirectory
 from fedcore.local.download import S3, download
@@ -138,11 +138,11 @@ def _problems(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     progress = _read_progress(address)
     yield from state.problems(now, absent=progress is None)
     if progress is None:
-        yield "The coordinator does not answer, so it is unknown who else is missing"
+        yield "The coordinator is not responding, so there is no way to tell who else is missing"
     elif progress.missing:
         if state.opened is not None:
             waited = span((now - state.opened).total_seconds())
-            yield f"Round {progress.round} has {progress.accepted} of {progress.required} updates after {waited}"
+            yield f"Round {progress.round} has {progress.accepted} of {count(progress.required, 'update')} after {waited}"
         yield from (one.sentence for one in progress.missing)
 
 

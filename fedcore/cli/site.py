@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
+from fedcore._util.text import count
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
@@ -117,7 +118,10 @@ _Key = Annotated[
     ),
 ]
 _Policy = Annotated[
-    Path, typer.Option("--policy", envvar="FEDCORE_POLICY", help="Policy file that defines what this site allows (docs/site-policy.md).")
+    Path,
+    typer.Option(
+        "--policy", envvar="FEDCORE_POLICY", help="Policy file that defines what this site allows (docs/reference/site-policy.md)."
+    ),
 ]
 _StateDir = Annotated[
     Path, typer.Option("--state-dir", envvar="FEDCORE_STATE_DIR", help="Directory for approvals, the audit log, models and reports.")
@@ -137,7 +141,7 @@ _Files = Annotated[bool, typer.Option("--files", help="List the files that an ap
 _HERE, _POLICY, _STATE = Path(), Path("site.yaml"), Path("site")
 _Job = Annotated[str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")]
 _Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
-_By = Annotated[str, typer.Option("--by", metavar="NAME", help="Your name, for the record. Default: that of your account.")]
+_By = Annotated[str, typer.Option("--by", metavar="NAME", help="Your name, for the record. Default: your account name.")]
 _NO_SANDBOX = "There is no sandbox: approved code can do whatever this account can, such as read other datasets and the site's key."
 
 
@@ -151,7 +155,7 @@ def join(
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Accept a new key, address or certificate for a known hub.")] = False,
 ) -> None:
-    """Answer an invitation.
+    """Reply to an invitation.
 
     Creates a key, a policy and a reply for the organizer, all in this folder.
 
@@ -177,14 +181,16 @@ def add_dataset(
     *,
     name: Annotated[str, typer.Argument(help="Name by which jobs ask for the dataset.")],
     path: Annotated[Path | None, typer.Argument(help="File or folder with the data. Optional if the dataset exists.")] = None,
-    person: Annotated[str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is one.")] = None,
+    person: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="Column that identifies a person. Default: each row is a person.")
+    ] = None,
     columns: Annotated[str | None, typer.Option(metavar="COLUMN,...", help="Columns that jobs may use. Default: all others.")] = None,
     allow: Annotated[
         str | None, typer.Option(metavar="LEVEL", help="Highest disclosure level: noisy, aggregate (default) or detailed.")
     ] = None,
-    min_count: Annotated[int | None, typer.Option(help="Fewest people behind a statistic. Default: 10.")] = None,
-    min_category_count: Annotated[int | None, typer.Option(help="Fewest people in a category of a regression. Default: 3.")] = None,
-    epsilon: Annotated[float | None, typer.Option(help="Allow only jobs with differential privacy, with this budget for all.")] = None,
+    min_count: Annotated[int | None, typer.Option(help="Minimum number of people in a statistic. Default: 10.")] = None,
+    min_category_count: Annotated[int | None, typer.Option(help="Minimum number of people in a regression category. Default: 3.")] = None,
+    epsilon: Annotated[float | None, typer.Option(help="Allow only jobs with differential privacy, within this total budget.")] = None,
     table_format: Annotated[
         list[str] | None, typer.Option("--format", metavar="KEY=VALUE", help="A format setting, saved beside the table. Repeatable.")
     ] = None,
@@ -213,7 +219,7 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
 
     key, equals, value = assignment.partition("=")
     if not equals or key == "path":
-        raise ValueError(f'--format: "{assignment}" is not KEY=VALUE with a setting from docs/tables.md')
+        raise ValueError(f'--format: "{assignment}" is not KEY=VALUE with a setting from docs/reference/tables.md')
     try:
         return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(("[", "{")) else value  # noqa: S506 - it makes only text
     except yaml.YAMLError:
@@ -223,7 +229,9 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
 @app.command(cls=HintingCommand, epilog='Example: [bold]fedcore site allow-code "Head of Research IT"[/bold]')
 def allow_code(
     *,
-    reviewers: Annotated[list[str] | None, typer.Argument(metavar="NAME", help="Everyone who may approve such code.")] = None,
+    reviewers: Annotated[
+        list[str] | None, typer.Argument(metavar="NAME", help="Names of everyone who may approve code from the hub.")
+    ] = None,
     off: Annotated[bool, typer.Option("--off", help="Refuse all code from the hub again.")] = False,
     policy: _Policy = _POLICY,
 ) -> None:
@@ -254,7 +262,9 @@ def run(
     insecure: _Insecure = False,
     console_port: Annotated[
         int | None,
-        typer.Option(envvar="FEDCORE_CONSOLE_PORT", min=0, max=65535, help="Local port of the console. Default: 8471, or else a free one."),
+        typer.Option(
+            envvar="FEDCORE_CONSOLE_PORT", min=0, max=65535, help="Local port of the console. Default: 8471, or another free port."
+        ),
     ] = None,
 ) -> None:
     """Connect to the hub, serve the console, and run approved jobs.
@@ -309,7 +319,7 @@ def unit(
 
     The unit runs it with the given options, as the current user.
 
-    It keeps the proxy, path and certificate settings of this shell. Those with a password go into a file in the state directory that only
+    It keeps the proxy, path and certificate settings of this shell. Any with a password go into a file in the state directory that only
     you can read.
     """
     from fedcore.sites.unit import make_unit
@@ -352,7 +362,7 @@ def _settings(
     if key.is_dir():
         found = sorted(key.glob("*.key"))
         if len(found) != 1:
-            raise ValueError(f"--key: specify the site's key; {key.absolute()} has {len(found) or 'no'} files NAME.key")
+            raise ValueError(f"--key: specify the site's key; {key.absolute()} has {len(found) or 'no'} NAME.key files")
         (key,) = found
     read_site_key(key)
     hubs = {one.url: one for one in read_policy(policy).hubs}
@@ -466,7 +476,9 @@ def approve(
     share_comparison: Annotated[
         bool, typer.Option("--share-comparison", help="Show the organizer how the global model compares with this site's own.")
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Accept that it differs from an earlier release by only a few people.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Approve even if it differs from an earlier release by only a few people.")
+    ] = False,
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
 ) -> None:
@@ -477,7 +489,7 @@ def approve(
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
         if (no_metrics and chosen.sharing.metrics) or (share_comparison and chosen.sharing.comparison is False):
-            raise ValueError("that is not a choice for this job: reveal in the policy has settled it, or the job has no metrics")
+            raise ValueError("that is not a choice for this job: the policy's reveal setting decides it, or the job has no metrics")
         if chosen.state in {"waiting", "declined"}:
             print(_describe(chosen))
             if chosen.risks and not force:
@@ -518,7 +530,7 @@ def tell(
 ) -> None:
     """Send the organizer an error or a message.
 
-    An error may quote the data, so it leaves the site only in this way.
+    An error may quote the data, so this is the only way that it leaves the site.
     """
     from fedcore._util.text import printable
 
@@ -561,7 +573,7 @@ def report(state_dir: _StateDir = _STATE) -> None:
             comparison, page = SiteComparison.model_validate_json(path.read_bytes()), path.with_suffix(".html")
             tables = [f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}" for table in comparison.tables()]
             print(
-                f"{comparison.site} after {comparison.rounds} rounds ({page if page.exists() else path})",
+                f"{comparison.site} after {count(comparison.rounds, 'round')} ({page if page.exists() else path})",
                 *comparison.notes,
                 *tables,
                 sep="\n",
@@ -571,7 +583,7 @@ def report(state_dir: _StateDir = _STATE) -> None:
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site release[/bold]")
 def release(
     *,
-    prefix: Annotated[str, typer.Argument(metavar="ID", help="ID of the release, or its start. Needed if several are waiting.")] = "",
+    prefix: Annotated[str, typer.Argument(metavar="ID", help="ID of the release, or a prefix of it. Needed if several are waiting.")] = "",
     state_dir: _StateDir = _STATE,
     by: _By = "",
     yes: _Yes = False,
@@ -583,7 +595,7 @@ def release(
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
-    from fedcore._util.text import count, printable
+    from fedcore._util.text import printable
     from fedcore.cli.stats import describe
     from fedcore.sites.releases import pending_releases
 
@@ -595,10 +607,12 @@ def release(
             raise ValueError("several releases are waiting; choose one of " + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found))
     pending, chosen = found[0]
     log, earlier, risks = pending.log, pending.earlier, pending.risks
-    content = f"{chosen.people} people: {printable(chosen.title)}" if chosen.summary is None else describe([chosen.summary])
+    content = (
+        f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}" if chosen.summary is None else describe([chosen.summary])
+    )
     print(f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n{count(len(earlier), 'earlier release')}:")
     for one in earlier:
-        print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {one.people} people: {printable(one.title)}")
+        print(f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {count(one.people, 'person', 'people')}: {printable(one.title)}")
     for risk in risks:
         print(f"warning: {printable(risk)}")
     if risks and not force:
@@ -617,7 +631,7 @@ def check(
     job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The organizer's job file.")],
     policy: _Policy = _POLICY,
     site: Annotated[
-        str | None, typer.Option("--site", metavar="NAME", help="Name of the site in the job. Default: that of NAME.key in this folder.")
+        str | None, typer.Option("--site", metavar="NAME", help="Name of the site in the job. Default: taken from NAME.key in this folder.")
     ] = None,
     files: _Files = False,
 ) -> None:
@@ -695,7 +709,7 @@ def _describe(job: JobRecord, *, files: bool = False) -> str:
 def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
     trial, findings = job.trial, [("warning", one) for one in job.warnings]
     findings += [*(("error", one) for one in trial.errors), *(("warning", one) for one in trial.warnings)] if trial else []
-    outcome = "" if trial is None else trial.state + (f", with {trial.samples} records" if trial.samples else "")
+    outcome = "" if trial is None else trial.state + (f", with {count(trial.samples, 'record')}" if trial.samples else "")
     return [("trial", outcome), *(line for label, one in findings for line in ((label, one.problem), ("", one.remedy)))]
 
 

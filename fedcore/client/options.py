@@ -78,10 +78,10 @@ class WorkerOptions(ProcessOptions):
     coordinator_key: Annotated[str, AfterValidator(check_public)] = ""
     """Public key of the coordinator, as printed by fedcore site coordinator. Required with --site."""
     policy: Path | None = None
-    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/site-policy.md). Requires --job and
-    --state-dir."""
+    """Policy file that limits what this worker does and reveals, regardless of the coordinator (docs/reference/site-policy.md). Requires
+    --job and --state-dir."""
     secure_aggregation: bool = False
-    """Require secure aggregation for every update, regardless of the coordinator (docs/privacy.md)."""
+    """Require secure aggregation for every update, regardless of the coordinator (docs/explanation/secure-aggregation.md)."""
     roster: Path | None = None
     """YAML file with the public key of each worker's organization, by indexes such as 0-3. Without it, a coordinator can invent workers."""
     minimum_cohort: int = Field(3, ge=3)
@@ -93,21 +93,21 @@ class WorkerOptions(ProcessOptions):
     """With secure aggregation: number of organizations that may collude with the coordinator. The job may assume more. The default
     applies only to a site, or with --secure-aggregation, --roster or --policy."""
     approve_rollback: str = Field("", pattern=r"^(\d+:\d+)?$")
-    """Agree to repeat rounds that the coordinator has lost. The worker's error message has the value."""
+    """Agree to repeat rounds that the coordinator has lost. The worker's error message gives the value."""
     approve_failures: int = Field(0, ge=0)
-    """With --policy: agree to go on after this many failed requests. The worker's error message has the value."""
+    """With --policy: agree to continue after this many failed requests. The worker's error message gives the value."""
     clip_norm: float | None = Field(None, gt=0)
     """Clip each delta from the global model to this L2 norm, or to the job's limit if that is smaller."""
     privacy_ledger: Path | None = None
     """File that records the privacy budget spent on this dataset by all jobs. With it, the worker trains only with differential privacy
-    (docs/differential-privacy.md). By default, a private job has its own ledger in --state-dir.
+    (docs/guides/differential-privacy.md). By default, a private job has its own ledger in --state-dir.
     """
     epsilon_ceiling: float | None = Field(None, gt=0)
     """Maximum total epsilon of all jobs in --privacy-ledger, regardless of the coordinator."""
     ceiling_delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
     """Delta at which --epsilon-ceiling applies."""
     ceiling_unit: Literal["record", "patient"] = "record"
-    """What --epsilon-ceiling protects: each record or each patient. Jobs with another unit are refused."""
+    """What --epsilon-ceiling protects: each record or each patient. Jobs with a different unit are refused."""
     privacy_slots: int = Field(1, ge=1)
     """Number of this job's workers that share a privacy ledger, and thus one budget. Each adds enough noise for all of them."""
     ca_file: Path | None = None
@@ -121,11 +121,11 @@ class WorkerOptions(ProcessOptions):
     state is lost when the process exits.
     """
     temporary_state: bool = False
-    """Whether the state directory is a temporary one, which outlives only restarts after a stall."""
+    """Whether the state directory is temporary and survives only restarts after a stall."""
     model_file: Path | None = None
     """Write the final model to this file when the job has ended."""
     site_dir: Path | None = None
-    """Directory that all jobs of a site share. It has the privacy ledger and the release log of each dataset."""
+    """Directory that all jobs of a site share. It contains the privacy ledger and the release log of each dataset."""
     job_dir: Path | None = None
     """Directory to prepend to the import path."""
     ready_file: Path | None = None

@@ -80,8 +80,8 @@ class StateStore:
         is_too_new = len(kept) >= _KEPT and 0 < counted < kept[0]
         if is_too_new or (has_state and kept and counted not in kept):
             raise WeightsFormatError(
-                f"the client state of round {counted} is needed, but the latest one here is that of round {kept[-1]}; "
-                f"restore the files, or delete {self._folder} to go on from the initial client state"
+                f"the client state of round {counted} is needed, but the latest one here is from round {kept[-1]}; "
+                f"restore the files, or delete {self._folder} to continue from the initial client state"
             )
         for number, kind in snapshots:
             if number > counted:

@@ -31,7 +31,7 @@ class DatasetUsage:
 
 
 def read_usage(state_dir: Path, name: str, dataset: SiteDataset, requests: Sequence[JobRequest]) -> DatasetUsage:
-    """Return the jobs that have run on a dataset, and the privacy budget that is spent."""
+    """Return the jobs that have run on a dataset, and the privacy budget already spent."""
     jobs = [one for one in requests if one.job.started_at is not None and name in _datasets_of(one)]
     spent, problem = 0.0, ""
     if dataset.privacy is not None:

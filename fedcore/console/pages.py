@@ -167,7 +167,7 @@ class Pages:
         for one in pending_releases(self._steward.state_dir):
             if (one.log.dataset, one.release.id) == (fields["dataset"], fields["release"]):
                 return one
-        raise ValueError("no job is waiting for these figures any more")
+        raise ValueError("no job is waiting for these figures anymore")
 
     def _releases(self) -> tuple[list[PendingRelease], str]:
         """Return the pending releases, or why they are unknown. A damaged log must not keep anyone from withdrawing."""

@@ -95,7 +95,7 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
 def receipt_text(state_dir: Path, job_id: str) -> str:
     """Return a job's receipt for the terminal. Raise ValueError if there is no such job."""
     receipt = make_receipt(Steward(state_dir), job_id)
-    lines, width = [f"Receipt of {receipt.site}: {receipt.title}", ""], max(map(len, receipt.rows)) + 2
+    lines, width = [f"Receipt for {receipt.site}: {receipt.title}", ""], max(map(len, receipt.rows)) + 2
     for label, texts in receipt.rows.items():
         wrapped = [line for text in texts for line in textwrap.wrap(one_line(text), 120 - width, break_on_hyphens=False)]
         lines += [f"{'' if position else label:{width}}{line}" for position, line in enumerate(wrapped)]
@@ -145,7 +145,7 @@ def _describe_outcome(job: JobRecord) -> str:
 
 
 def _describe_risk(plain: Sequence[PlainTerms]) -> list[str]:
-    mixed = ["Only a part of this job used masking."] if len({one.is_masked for one in plain}) > 1 else []
+    mixed = ["Only part of this job used masking."] if len({one.is_masked for one in plain}) > 1 else []
     risks = dict.fromkeys(text for one in plain for text in one.risk)
     return [f"{plain[0].headline} (disclosure level: {plain[0].level}).", *mixed, *risks]
 

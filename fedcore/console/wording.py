@@ -1,4 +1,4 @@
-"""A job in plain words, for the request page and the receipt. Each statement must agree with docs/disclosure.md."""
+"""A job in plain words, for the request page and the receipt. Each statement must agree with docs/explanation/disclosure.md."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ _ANALYSES = {
         "The names and sizes of categories, and totals over your records, from which the model is fitted.",
         "Totals can give away the values of a small category, and many answers together can give the exact values of one person.",
     ),
-    "fedcore.models.boosting": _Work("Training of decision trees", "The name of every category, and totals for narrow ranges of values."),
+    "fedcore.models.boosting": _Work("Training decision trees", "The name of every category, and totals for narrow ranges of values."),
 }
 _TRAINING = _Work(
     "Training of a model",
@@ -67,7 +67,7 @@ _TRAINING = _Work(
     "A trained model can memorize some of its records.",
 )
 _VALIDATION = _Work(
-    "Testing of a model, without training it here",
+    "Testing a model without training it here",
     "No totals or model updates: your site only measures how well the model predicts your records.",
     "Quality measures can give away the outcome of a person whose other values are known.",
 )
@@ -125,10 +125,12 @@ class PlainTerms:
         trust = "An organizer who sets out to learn about individuals may succeed, so you have to trust the organizer not to try."
         if self.level == "noisy" and (plan := self.offer.privacy) is not None:
             limit = f"Random noise limits what any organizer can learn about one {plan.unit} (differential privacy)."
-            several = " A person with several records is protected less." if plan.unit == "record" else ""
+            several = " A person with several records is less well protected." if plan.unit == "record" else ""
             risks = [f"{limit} The limit, called epsilon, is {plan.epsilon:g}; lower is safer.{several}"]
         elif self.level == "detailed":
-            risks = ["What leaves can show the values of individuals, even to an honest organizer. Treat it as sharing personal data."]
+            risks = [
+                "What leaves your site can show the values of individuals, even to an honest organizer. Treat it as sharing personal data."
+            ]
         else:
             risks = [f"Your files stay here, but what leaves is not guaranteed to be anonymous. {self.work.risk}".strip(), trust]
         unchecked = "All of this assumes that the code does what its author says. FedCore cannot stop it from sending anything else."

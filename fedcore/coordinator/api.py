@@ -210,7 +210,7 @@ class Api:
     def _inline_weights(self, session: str, version: int) -> bytes:
         self._require(session)
         path = self._runtime.versions.find(version)
-        gone = RpcFaultError(FaultCode.BAD_REQUEST, f"version {version} does not exist anymore")
+        gone = RpcFaultError(FaultCode.BAD_REQUEST, f"version {version} no longer exists")
         if not self._runtime.engine.serves(version):
             raise gone
         try:
@@ -228,7 +228,7 @@ class Api:
         self.heard(session)
         path = self._runtime.versions.step_path(version) if step else self._runtime.versions.find(version)
         if not (self._runtime.engine.serves(version) and path.is_file()):
-            return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} does not exist anymore"))
+            return UploadRefusal(404, UploadReply(result="not_found", reason=f"version {version} no longer exists"))
         return ModelFile(path, f"step{version}" if step else f"v{version}")
 
     # -- uploads ---------------------------------------------------------------------------------------------------------------------------

@@ -80,7 +80,7 @@ def read_job_input(path: Path) -> JobInput:
         job = load_job(path)
         unknown = [site for site in job.spec.workers.sites if site.public_key is None]
         if unknown:
-            message = "required; only on a cluster can it be left out, where the FederatedSite has it"
+            message = "required, except on a cluster, where it comes from the FederatedSite"
             raise InvalidJobError([Problem(path.name, None, f"publicKey of site {site.name}", message) for site in unknown])
         return JobInput(job)
     job = parse_job(

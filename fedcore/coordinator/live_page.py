@@ -253,7 +253,7 @@ class LivePage:
         if end is None:
             return []
         seconds = (end.time - (self._started or end.time)).total_seconds()
-        location, done = short(self._run_dir), f"{self._state.completed} of {self._state.rounds} rounds"
+        location, done = short(self._run_dir), f"{self._state.completed} of {count(self._state.rounds, 'round')}"
         if self._namespace:
             n = f"-n {self._namespace}"
             again = f"run the command that `kubectl fedjob why {self._job} {n}` names"

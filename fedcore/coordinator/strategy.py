@@ -81,7 +81,7 @@ class StrategyProcess:
                 raise StrategyFailedError(f"no answer within {order.timeout_seconds:g} s (strategy.timeoutSeconds)") from None
             except ConnectionError:
                 self._disconnect()
-        raise StrategyFailedError("its process has died twice; it may have run out of memory, or a library may have crashed")
+        raise StrategyFailedError("its process died twice; it may have run out of memory, or a library may have crashed")
 
     def close(self) -> None:
         """End the process. Any thread may call this, also during a step."""
@@ -97,7 +97,7 @@ class StrategyProcess:
                 return connection
             connection.close()
             if time.monotonic() > deadline:
-                raise StrategyFailedError(f"nothing listens on {self._path}; see the log of the strategy's container")
+                raise StrategyFailedError(f"nothing is listening on {self._path}; see the log of the strategy's container")
             time.sleep(_CONNECT_SECONDS)
         raise ConnectionAbortedError
 

@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
+from fedcore._util.text import count
 from fedcore.engine import messages as msg
 from fedcore.engine.answers import CompletedAnswer, DeclinedAnswer, DeferredAnswer, InvalidAnswer, StepAnswer, UploadedAnswer, classify
 from fedcore.engine.evaluators import Evaluators
@@ -462,7 +463,10 @@ class Dispatcher:
         if not gone or self.protocol.count_usable(set(range(replicas)) - {worker.index for worker in gone}) >= state.required:
             return None
         needed = f"{state.required} are required" if replicas - len(gone) < state.required else self.protocol.requirement
-        return EndRequest(gone[-1].reason, f"{len(gone)} of {replicas} workers have failed for good, but {needed}: {gone[-1].message}")
+        return EndRequest(
+            gone[-1].reason,
+            f"{len(gone)} of {count(replicas, 'worker has', 'workers have')} failed permanently, but {needed}: {gone[-1].message}",
+        )
 
     def _end(self, ending: EndRequest, now: float) -> None:
         state = self._state

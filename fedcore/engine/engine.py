@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.dispatcher import Dispatcher
@@ -243,8 +244,9 @@ class Engine(Driver):
         shortage = "; ".join(filter(None, (feature.describe_shortage() for feature in self.dispatcher.features)))
         return EndRequest(
             EndReason.QUORUM_LOST,
-            f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: {self.members.live_count} workers live, {self.required} required,"
-            f" {self.round.accepted if self.round and self.round_open else 0} updates in{shortage and f'; {shortage}'}",
+            f"quorum lost for {self.quorum.lost_seconds(now):.0f} s: "
+            f"{count(self.members.live_count, 'worker')} live, {self.required} required,"
+            f" {count(self.round.accepted if self.round and self.round_open else 0, 'update')} in{shortage and f'; {shortage}'}",
         )
 
     # -- changes while the job runs, and restarts of the coordinator -----------------------------------------------------------------------

@@ -57,7 +57,7 @@ class Evaluators:
         """Accept an evaluator's report. If it is invalid, the round continues without it."""
         state = self._state
         if state.round is None or state.model is None or not self.expects(worker, version) or report.base != state.model.base:
-            return SubmitReply(result=str(Result.STALE), reason="this answer is not needed anymore")
+            return SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
         self._pending.discard(worker.index)
         if find_problem(report):
             return SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS))

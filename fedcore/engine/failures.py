@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason, Rejection
 
 
@@ -33,8 +34,8 @@ class Failure:
         """Return the job's end message, given that ``workers`` of ``replicas`` workers have failed in this way."""
         text = f"{self.cause}: {self.detail}" if self.detail else self.cause
         if self.reason is EndReason.TASK_FAILED:
-            return f"the task failed in the same way on {workers} of {replicas} workers: {text}"
-        return f"the updates of {workers} of {replicas} workers were rejected: {text}"
+            return f"the task failed in the same way on {workers} of {count(replicas, 'worker')}: {text}"
+        return f"the updates of {workers} of {count(replicas, 'worker')} were rejected: {text}"
 
 
 @dataclass(slots=True)

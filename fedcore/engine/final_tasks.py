@@ -125,7 +125,7 @@ class FinalTasks:
         """Accept a worker's answer to a final task, and return the reply."""
         is_open = self.is_for(self._state.current_round, report.base) and self._protocol.members is None
         if not (is_open and self.expects(worker)):
-            return SubmitReply(result=str(Result.STALE), reason="this answer is not needed anymore")
+            return SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
         self._unanswered.discard(worker.index)
         features = features_for(self._features, self._state, worker.index)
         for feature in features if self._kind is TaskKind.FINISH else ():

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.engine.messages import Fault
 from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, TaskKind
 
@@ -209,7 +210,9 @@ class Members:
         if hello.index is not None:
             if hello.index < self.replicas:
                 return hello.index
-            return Fault(FaultCode.BUSY, f"index {hello.index} is too high for {self.replicas} declared workers; scale up, or wait")
+            return Fault(
+                FaultCode.BUSY, f"index {hello.index} is too high for {count(self.replicas, 'declared worker')}; scale up, or wait"
+            )
         slots = range(self.replicas - self.evaluators or self.replicas)  # beside trainers, an evaluator must request its index
         for index, name in self.names.items():
             if name == hello.name and index in slots:
@@ -217,7 +220,7 @@ class Members:
         never_used = (index for index in slots if index not in self.names)
         vacant = (index for index in slots if (worker := self._by_index.get(index)) is None or not worker.live)
         free = next(chain(never_used, vacant), None)
-        return Fault(FaultCode.BUSY, f"all {self.replicas} declared workers are registered") if free is None else free
+        return Fault(FaultCode.BUSY, "all declared workers are registered") if free is None else free
 
     def _outvoted(self, index: int, fingerprint: str) -> Fault | None:
         """Refuse a worker unless its fingerprint is the most common one. Voting keeps one wrong worker from locking out the rest."""

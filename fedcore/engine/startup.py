@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.protocol.reasons import EndReason
 
@@ -54,7 +55,7 @@ class Startup:
         could_begin = self._quorum_since is not None and self._is_ready
         if could_begin or self.deadline is None or now < self.deadline:
             return None
-        lacking = f"{live} of {state.required} required workers"
+        lacking = f"{live} of {count(state.required, 'required worker')}"
         lacking += " but not all validation sites" if live >= state.required and not self._is_ready else ""
         lacking = lacking if state.required else "not all workers were ready"
         message = f"{lacking} after {state.spec.startup_deadline_seconds} s (startupDeadlineSeconds)"

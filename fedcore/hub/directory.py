@@ -87,9 +87,9 @@ class HubDirectory:
             raise ValueError(f'invalid address "{address}"; use https://HOST:PORT, with the host name in ASCII')
         _check_names(sites)
         if self.record.exists():
-            raise ValueError(f"{self.path} has a hub already; add sites with fedcore hub invite, or choose another --hub-dir")
+            raise ValueError(f"{self.path} already contains a hub; add sites with fedcore hub invite, or choose another --hub-dir")
         if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
-            raise ValueError(f"{self.path} exists and is not the directory of a hub; choose another --hub-dir")
+            raise ValueError(f"{self.path} exists and is not a hub directory; choose another --hub-dir")
         federation = Federation(address=address)
         self._check_replaceable(file, federation)
         for folder in self.path, self.keys, self.jobs:
@@ -171,7 +171,7 @@ class HubDirectory:
         """Keep other commands from changing the directory."""
         self.read()
         if (lock := lock_file(self.path / ".edit.lock", _EDIT_SECONDS)) is None:
-            raise ValueError(f"another command is changing {self.path}; try again when it has ended")
+            raise ValueError(f"another command is changing {self.path}; try again when it finishes")
         try:
             yield
         finally:

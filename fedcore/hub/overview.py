@@ -77,7 +77,7 @@ def _describe_delivery(name: str, status: HubJobStatus) -> str:
 
 def _describe_wait(readiness: Readiness, status: HubJobStatus) -> str:
     if readiness.obstacle:
-        advice = "It waits in case that changes; you can also stop it, and submit it with other --sites"
+        advice = "It will wait in case that changes; you can also stop it, and submit it with other --sites"
         return f"The job cannot run without {first_names(readiness.out, _NAMED)}: {readiness.obstacle}. {advice}"
     if not (readiness.can_continue if status.phase == "Running" or status.yields else readiness.can_start):
         return f"Waiting for {first_names(readiness.pending, _NAMED)}"

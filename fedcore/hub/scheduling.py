@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Self
 
+from fedcore._util.text import count
 from fedcore.protocol.groups import FEW_SITES
 from fedcore.spec.main_metric import TEST_PREFIX
 from fedcore.spec.quorum import required
@@ -103,7 +104,7 @@ class Readiness:
         if spec.masking is not None and len(trainers) <= FEW_SITES and not trainers.issubset(present):
             return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
         if len(slots) < (needed := required(spec.quorum, spec.workers.trainers)):
-            return f"a round needs {needed} of {spec.workers.trainers} workers"
+            return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
         if spec.masking is not None and spec.masking.per_round is None and not all(group.members(slots) for group in spec.groups(1)):
             return "too few organizations are left for secure aggregation"
         if spec.only_evaluates and not present:

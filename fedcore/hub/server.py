@@ -77,7 +77,7 @@ async def open_hub(path: Path, host: str | None = None, port: int | None = None,
             tls = ServerCertificate(directory.certificate, directory.tls_key).context
             page = reserve(page_port, METRICS_PORT)
         except RunDirectoryLockedError:
-            raise ValueError(f"the hub in {path} is running already") from None
+            raise ValueError(f"the hub in {path} is already running") from None
         except (ServerCertificateError, PortInUseError) as error:
             raise ValueError(str(error)) from None
         stack.callback(page.release)

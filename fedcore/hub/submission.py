@@ -57,7 +57,7 @@ def assign_sites(draft: Draft, known: Collection[str], sites: Sequence[str] = ()
     where = ("spec", "workers", "sites")
     if workers.get("sites"):
         if sites or validation_sites:
-            draft.add(where, "the job lists its sites already; remove them, or leave out --sites and --validation-sites")
+            draft.add(where, "the job already lists its sites; remove them, or leave out --sites and --validation-sites")
         return
     if workers.get("evaluators") and workers["evaluators"] == workers.get("replicas"):  # the job only evaluates
         names = validation_sites = [*sites, *validation_sites] or sorted(known)

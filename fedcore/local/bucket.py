@@ -61,4 +61,4 @@ def _check_without_client_state(job: FederatedJob, url: str) -> None:
     """Refuse or warn, because the bucket has only what belongs to the coordinator."""
     if job.spec.privacy_plan is not None:
         raise BucketError(f"the workers' privacy ledgers are not in {url}; continue the run with its original --run-dir")
-    print(f"note: {url} has a run already; its workers start without the client state of earlier rounds", file=sys.stderr)
+    print(f"note: {url} already contains a run; its workers start without the client state of earlier rounds", file=sys.stderr)

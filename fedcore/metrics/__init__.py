@@ -7,7 +7,7 @@ The result equals the metric of all sites' predictions taken together. A mean of
 >>> (first + second).value()
 1.5
 
-Return statistics from a task's ``evaluate``, or pass their names to `fedcore.tasks.TorchTask`. See docs/evaluation.md.
+Return statistics from a task's ``evaluate``, or pass their names to `fedcore.tasks.TorchTask`. See docs/guides/evaluation.md.
 """
 
 from fedcore.metrics.builtin import (

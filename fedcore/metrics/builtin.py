@@ -279,7 +279,7 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
 
     Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide around 0, 0.036 at a logit of 30, and
     1.5% of the logit from 64 to a million. Coarser ones cover all larger values. Records in one bin count as ties. In a secure job
-    with sites, the bins are much coarser, and suit only real logits or probabilities (docs/evaluation.md).
+    with sites, the bins are much coarser, and suit only real logits or probabilities (docs/reference/evaluation.md).
 
     Parameters
     ----------

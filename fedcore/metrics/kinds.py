@@ -1,4 +1,4 @@
-"""The kinds of statistic: what each entry holds, and how the entries become a value. docs/protocol.md has the same table.
+"""The kinds of statistic: what each entry holds, and how the entries become a value. docs/reference/protocol.md has the same table.
 
 Entries are integers, so their sum does not depend on the order of batches or sites. Real numbers are multiples of ``1 / ONE``.
 """

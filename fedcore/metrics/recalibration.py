@@ -46,7 +46,7 @@ class Recalibration(NamedTuple):
 
 
 def sum_logits(labels: NDArray[np.int64], logits: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the sums of int64 labels and float64 logits of shape (n,), as float64 of shape (SIZE,). docs/protocol.md lists them."""
+    """Return the sums of int64 labels and float64 logits of shape (n,), as float64 of shape (SIZE,). See docs/reference/protocol.md."""
     logits = np.rint(np.clip(logits, -_MAX_LOGIT, _MAX_LOGIT) / _STEP) * _STEP
     bins = np.searchsorted(EDGES, logits, side="right")
     moments = np.column_stack([np.bincount(bins, logits**power, BINS) for power in range(3)])

@@ -94,7 +94,7 @@ class Statistic:
         return None
 
     def interval(self) -> Uncertainty:
-        """Compute the 95% confidence interval of the metric. docs/evaluation.md lists the methods.
+        """Compute the 95% confidence interval of the metric. docs/reference/evaluation.md lists the methods.
 
         Returns
         -------

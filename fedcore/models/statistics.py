@@ -1,4 +1,4 @@
-"""The strategy of a statistics job, whose task is `fedcore.tasks.statistics`. See docs/statistics.md."""
+"""The strategy of a statistics job, whose task is `fedcore.tasks.statistics`. See docs/guides/statistics.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Write a folder that predicts without FedCore.
+"""Export a model for use without FedCore.
 
 A second implementation of the preprocessing would drift from the first. So the folder gets copies of the few modules that have read and
 encoded the tables in the training, as the package ``preprocessing``. A model may come from another organization, so nothing from it

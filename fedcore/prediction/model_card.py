@@ -64,7 +64,7 @@ def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
             "differential privacy": "no" if spec.privacy is None else "yes",
         }
     else:
-        caveats.append("this job has only evaluated the model; export the job that has trained it for a record of the training")
+        caveats.append("this job only evaluated the model; export the job that trained it for a record of the training")
     facts["validation sites"] = ", ".join(summary.get("validation_sites", ()))
     if is_best:
         caveats.append(f"this model was selected for its {summary.get('main_metric')}, so that value is optimistic")

@@ -136,8 +136,8 @@ def load_model(path: Path | str) -> TableModel:
             kind = json.loads(weights[DESCRIPTION].tobytes())["kind"]
             return {model.kind: model for model in _KINDS}[kind](weights)
     except (WeightsFormatError, ValueError, LookupError, TypeError) as error:
-        raise ValueError(f"{path} is damaged, or is not a model of this version of FedCore") from error
-    advice = "only regressions, boosting and TableNetwork do. Load other weights in your own code (see docs/prediction.md)"
+        raise ValueError(f"{path} is damaged, or is not a model from this version of FedCore") from error
+    advice = "only regressions, boosting and TableNetwork do. Load other weights in your own code (see docs/guides/prediction.md)"
     raise ValueError(f"{path} does not say how to predict from a table; {advice}")
 
 
@@ -215,7 +215,10 @@ class _BoostingModel(_EncodedModel):
         if weights["base"].shape != (outputs,) or not all(is_valid(nodes, sizes, outputs, MAX_DEPTH) for nodes in iterations(weights)):
             raise ValueError("the trees are invalid")
         self.summary = f"Gradient boosting with {count(len(weights['ends']) * outputs, 'tree')}"
-        self.notes += ["Each split has a direction for missing values.", "The thresholds of the trees can be values of single records."]
+        self.notes += [
+            "Each split has a direction for missing values.",
+            "The thresholds of the trees can be the values of individual records.",
+        ]
 
     def files(self) -> dict[str, bytes]:
         return {"model.json": to_xgboost(self._weights).encode()} | super().files()

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore._util.text import count
 from fedcore.privacy.errors import AccountingError
 
 if TYPE_CHECKING:
@@ -86,7 +87,8 @@ def calibrate_noise(sampling_rate: float, steps: int, epsilon: float, delta: flo
 
     if steps > _MAX_STEPS or not suffices(_MAX_NOISE):
         raise AccountingError(
-            f"no noise multiplier keeps {steps} steps within epsilon {epsilon:g}; reduce rounds or epochs, or increase the batch size"
+            f"no noise multiplier keeps {count(steps, 'step')} within epsilon {epsilon:g}; "
+            "reduce rounds or epochs, or increase the batch size"
         )
     # Search from above, because evaluating a guess with far too little noise is expensive.
     enough = _MAX_NOISE

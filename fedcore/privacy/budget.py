@@ -212,6 +212,6 @@ class PrivacyBudget:
 def _find_ledger(options: BudgetOptions) -> Path:
     if options.ledger is None:
         raise AccountingError(
-            "a restart would forget the privacy budget that is spent; use --state-dir, or --privacy-ledger with --epsilon-ceiling"
+            "a restart would forget the privacy budget already spent; use --state-dir, or --privacy-ledger with --epsilon-ceiling"
         )
     return options.ledger

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.text import first_names
+from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
@@ -65,7 +65,9 @@ class PrivateRounds(Feature):
         if not spent or self._protocol.count_usable(set(range(replicas)) - unable) >= state.required:
             return None
         names = first_names([state.members.names[index] for index in sorted(spent)], 5)
-        message = f"round {current.number} would exceed the privacy budget of {names}, and needs {state.required} of {replicas} workers"
+        message = (
+            f"round {current.number} would exceed the privacy budget of {names}, and needs {state.required} of {count(replicas, 'worker')}"
+        )
         if (failure := state.failures.repeated_by(spent)) is not None:  # the budget went into repeating this round
             return EndRequest(failure.reason, f"{failure.describe(state.failures.alike(failure), replicas)}; {message}")
         return out_of_budget(state, message)

@@ -1,4 +1,4 @@
-"""Disclosure levels: how much the outputs of a job can show about single records. See docs/disclosure.md."""
+"""Disclosure levels: how much the outputs of a job can show about single records. See docs/explanation/disclosure.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Events of a job: one frozen class for each kind of line in events.jsonl, and for the notices that only views show.
 
 The engine and the coordinator create events, `fedcore.coordinator.storage.event_log` writes them, and tables, summary, metrics, report
-and views are folds over them. The names, the keys and their order are API; docs/events.md is generated from this module (``make
+and views are folds over them. The names, the keys and their order are API; docs/reference/events.md is generated from this module (``make
 events``).
 """
 
@@ -118,6 +118,8 @@ class CoordinatorResumed(Event):
 class RunContinued(Event):
     """A run that had ended was started again. This line replaces its ``run_finished``."""
 
+    omitted_if_none = frozenset({"bytes_sent", "bytes_received"})
+
     event: Literal["run_continued"] = "run_continued"
     reason: str = ""
     """Why it had ended; empty if no coordinator recorded that."""
@@ -126,6 +128,9 @@ class RunContinued(Event):
     """Time since the previous event."""
     continuations: int = 0
     """How often the operator has asked to continue the run."""
+    bytes_sent: int | None = None
+    """As in the ``run_finished`` that it replaces, if that is from the same process."""
+    bytes_received: int | None = None
 
 
 class CodeChanged(Event):
@@ -302,7 +307,7 @@ class UpdateReceived(Event):
     worker: str
     attempt: int = 1
     result: Result
-    """``stale``: it came too late; ``duplicate``: the worker's update was counted already."""
+    """``stale``: it came too late; ``duplicate``: the worker's update was already counted."""
     reason: str = ""
     """Check that a rejected update failed."""
     round_trip_s: float | None = None
@@ -601,7 +606,7 @@ class RunFinished(Event):
     event: Literal["run_finished"] = "run_finished"
     phase: Phase
     reason: str
-    """See the end reasons in docs/run-directory.md."""
+    """See the end reasons in docs/reference/run-directory.md."""
     message: str = ""
     exit_code: int | None = None
     """Exit code of ``fedcore run``."""

@@ -261,7 +261,7 @@ class ClientSums(Message):
     max_samples: int | None = None
     """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation samples."""
     clip: float | None = Field(None, gt=0)
-    """With client-level privacy: the worker sends the sum of the deltas instead, each clipped to this L2 norm (docs/protocol.md)."""
+    """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this L2 norm (docs/reference/protocol.md)."""
     batched: bool | None = None
     """True with ``spec.simulation.batched``."""
 
@@ -289,7 +289,7 @@ class Welcome(Message):
     clip_norm: float | None = Field(None, gt=0)
     """If set, the worker clips its delta to this L2 norm."""
     compression: str | None = None
-    """Set if updates may be smaller than complete weights (docs/protocol.md)."""
+    """Set if updates may be smaller than complete weights (docs/reference/protocol.md)."""
     transforms: Annotated[dict[str, Any], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
     """The job's settings for transforms, by the path of their field (`fedcore.aggregation.transforms`)."""
     steps: bool | None = None
@@ -297,11 +297,11 @@ class Welcome(Message):
     encoding: FixedPointEncoding | None = None
     """With secure aggregation: the encoding of the updates."""
     masking: SecureAggregationTerms | None = None
-    """Set if the job uses secure aggregation, so that the coordinator learns only the sum of the updates (docs/privacy.md)."""
+    """Set if the job uses secure aggregation: the coordinator learns only the sum of updates (docs/explanation/secure-aggregation.md)."""
     privacy: PrivacyPlan | None = None
-    """Set if workers train with differential privacy (docs/differential-privacy.md)."""
+    """Set if workers train with differential privacy (docs/guides/differential-privacy.md)."""
     client_sums: ClientSums | None = None
-    """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see docs/protocol.md."""
+    """Set if the worker trains simulated clients. It then sends the exact sum of their updates, see docs/reference/protocol.md."""
     evaluator: int | None = Field(None, ge=0)
     """Set if the worker only evaluates: its position among the evaluators, from 0. ``replicas`` then counts only the workers that train."""
     trained_privately: bool | None = None
@@ -337,7 +337,7 @@ class Base(Message):
     href: str
     bytes: int = Field(ge=0, le=MAX_MODEL_BYTES)
     step: Compression | None = None
-    """Set if a worker that has the previous version may download just the delta (docs/protocol.md)."""
+    """Set if a worker that has the previous version may download just the delta (docs/reference/protocol.md)."""
 
 
 class WorkOrder(Message):

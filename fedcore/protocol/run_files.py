@@ -1,4 +1,4 @@
-"""The names of the files and folders in a run directory. See docs/run-directory.md."""
+"""The names of the files and folders in a run directory. See docs/reference/run-directory.md."""
 
 JOB = "job.yaml"
 JOB_INPUT = "job-input.json"

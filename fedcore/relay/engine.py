@@ -1,4 +1,4 @@
-"""The engine of a relay (docs/relays.md). Its workers are devices, and it acts only on orders from the job's coordinator.
+"""The engine of a relay (docs/guides/relays.md). Its workers are devices, and it acts only on orders from the job's coordinator.
 
 It waits in the BETWEEN stage. When an order arrives, it carries the order out with its devices, and combines their answers into one report.
 """

@@ -1,4 +1,4 @@
-"""A relay: one worker of a job, and the coordinator of the devices behind it. Its update is the mean of theirs (docs/relays.md).
+"""A relay: one worker of a job, and the coordinator of the devices behind it. Its update is the mean of theirs (docs/guides/relays.md).
 
 The worker's loop runs in the main thread, with a `DeviceRunner` in place of a task. Engine and server run in a thread with an event loop.
 

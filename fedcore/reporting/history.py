@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedcore._util.text import first_names, natural_order
+from fedcore._util.text import count, first_names, natural_order
 from fedcore.protocol.events import (
     BaselineMissing,
     ClientStateLost,
@@ -216,7 +216,7 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case RunContinued():
             return "run_continued", f"the run was continued{f' after it had ended: {event.reason}' if event.reason else ''}"
         case CodeChanged():
-            return "code_changed", f"the run has used other code since round {event.round}{f' ({event.code})' if event.code else ''}"
+            return "code_changed", f"the run has used different code since round {event.round}{f' ({event.code})' if event.code else ''}"
         case RolledBack():
             return "rolled_back", f"the run went back to the model of round {event.version or 0}: {event.problem}"
         case ClientStateLost():
@@ -224,7 +224,7 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case FileDamaged():
             return "file_damaged", event.problem
         case SpecChanged():
-            return "spec_changed", f"the job was changed to {event.workers} workers and {event.rounds} rounds"
+            return "spec_changed", f"the job was changed to {count(event.workers, 'worker')} and {count(event.rounds, 'round')}"
         case WorkerRegistered(kind="restart"):
             return "worker_restarted", f"{event.worker} was restarted (attempt {event.attempt})"
         case WorkerLost():
@@ -242,9 +242,9 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case PrecisionLost():
             return "precision_lost", f"secure aggregation lost precision in {first_names(event.tensors, 5)}"
         case RoundDeadlineMissed():
-            return "deadline_missed", f"the deadline passed with {event.accepted} of {event.required} updates"
+            return "deadline_missed", f"the deadline passed with {event.accepted} of {count(event.required, 'update')}"
         case QuorumLost():
-            return "quorum_lost", f"the quorum was lost: {event.live} workers live, {event.required} required"
+            return "quorum_lost", f"the quorum was lost: {count(event.live, 'worker')} live, {event.required} required"
         case QuorumRegained():
             return "quorum_regained", f"the quorum was regained after {event.lost_s:.1f} s"
         case RunFinished() if event.phase is not Phase.SUCCEEDED:

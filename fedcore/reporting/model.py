@@ -26,9 +26,9 @@ _MAX_DETAILS = 8
 _MAX_HEADLINES = 4
 _MAX_PLOTTED_SITES = 25
 _DETAILS = {
-    "roc": ("ROC curve", "True against false positive rate, for all thresholds. The diagonal is chance."),
-    "precision_recall": ("Precision-recall", "Precision against recall, for all thresholds."),
-    "calibration": ("Calibration curve", "Observed against predicted probability. A well calibrated model follows the diagonal."),
+    "roc": ("ROC curve", "True positive rate vs. false positive rate, for all thresholds. The diagonal is chance."),
+    "precision_recall": ("Precision-recall", "Precision vs. recall, for all thresholds."),
+    "calibration": ("Calibration curve", "Observed vs. predicted probability. A well-calibrated model follows the diagonal."),
     "confusion_matrix": ("Confusion matrix", "Number of samples by true and predicted class."),
 }
 _LOADING = f"""\
@@ -136,7 +136,7 @@ def _gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
         intervals = {key: one for key, one in known_intervals.items() if isinstance(one, ConfidenceInterval)}
         caption += " Lines: 95% confidence intervals. Judge a gain by its own interval, not by their overlap." if intervals else ""
         caption += f" Not shown: {first_names(hidden, 5)}." if hidden else ""
-        yield "sites", SiteGains("Alone against federated", caption, results.metric, values, intervals)
+        yield "sites", SiteGains("Training alone vs. federated training", caption, results.metric, values, intervals)
 
 
 def site_results(history: RunHistory) -> SiteResults:
@@ -227,7 +227,7 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
     if any(source.startswith("pooled") for source in sources):
         notes.append("Pooled: computed once from the samples of all sites that report the metric.")
     if history.noisy:
-        notes.append("With noise: an estimate that has the noise of differential privacy, which is large for few samples.")
+        notes.append("With noise: an estimate that includes noise from differential privacy, which is large for few samples.")
     if any("mean of sites" in source for source in sources):
         notes.append("Mean of sites: the sites' own values, weighted by samples; for a metric such as AUC, that is not the pooled value.")
     return [Table("Metrics", ("metric", *columns, "source"), rows, " ".join(notes))]

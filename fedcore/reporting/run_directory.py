@@ -210,6 +210,8 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
                 break
             last, kept_bytes = event or last, file.tell()
         now = current_time()
+        # These count from the start of one process, so they would be wrong for a later one that only delivered the model.
+        totals = end.model_dump(include={"bytes_sent", "bytes_received"}) if end is not None and end.resume == resume else {}
         continued = RunContinued(
             time=now,
             seq=0 if last is None else last.seq + 1,
@@ -218,6 +220,7 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
             message="" if end is None else end.message,
             paused_s=0.0 if last is None else (now - last.time).total_seconds(),
             continuations=max(continuations, seen),
+            **totals,
         )
         file.truncate(file.seek(kept_bytes))
         file.write(continued.to_line())

@@ -6,6 +6,7 @@ from collections import Counter
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count as pluralize
 from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
@@ -146,7 +147,10 @@ def _workers(history: RunHistory) -> Table:
     if len(shown) < len(parts):
         rest = parts[len(shown) :]
         missed = sum(part.late + part.missing for part in rest)
-        note = f"The {len(shown)} worst of {len(parts)} workers. The others missed {missed} rounds in total. See {UPDATES} for all workers."
+        note = (
+            f"The {len(shown)} worst of {len(parts)} workers. "
+            f"The others missed {pluralize(missed, 'round')} in total. See {UPDATES} for all workers."
+        )
     head = ("worker", "rounds", "accepted", "late", "no update", "median round trip, s", "longest, s", "epochs", "restarts")
     rows = [
         (

@@ -54,7 +54,7 @@ class Traffic:
         self.sent = self.received = 0
         self._resume = self._process_sent = self._process_received = 0
 
-    def add(self, event: RoundOpened | RunFinished) -> tuple[int | None, int | None]:
+    def add(self, event: RoundOpened | RunContinued | RunFinished) -> tuple[int | None, int | None]:
         """Return the bytes sent and received since the previous event; None where the event has no total."""
         if event.resume != self._resume:
             self._resume, self._process_sent, self._process_received = event.resume, 0, 0
@@ -100,6 +100,9 @@ class RunState:
     """Restarts of workers. The first start after a continuation does not count."""
     coordinator_restarts: int = 0
     """Likewise for the coordinator."""
+    continued_workers: int = 0
+    """Workers that were started again because the run was continued."""
+    continued_coordinators: int = 0
     trainers: dict[str, None] = field(default_factory=dict)
     """The workers that train, in the order of their registration."""
     contributors: set[str] = field(default_factory=set)
@@ -210,6 +213,7 @@ class RunState:
             case RunContinued():
                 self.stopped_early |= event.reason in EARLY_STOPS
                 self.unfinished = {}
+                self.traffic.add(event)
             case RunFinished():
                 self.finished = event
                 self.traffic.add(event)
@@ -240,11 +244,13 @@ class RunState:
             return
         if (starts := event.resume - (0 if self.last is None else self.last.resume)) > 0:
             self.coordinator_restarts += starts - self._is_coordinator_stopped
+            self.continued_coordinators += self._is_coordinator_stopped
             self._is_coordinator_stopped = False
         if isinstance(event, RunContinued):
             self._stopped, self._is_coordinator_stopped = set(self.attempts), self.last is not None
         elif isinstance(event, WorkerRegistered):
             self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1) - (event.worker in self._stopped), 0)
+            self.continued_workers += event.worker in self._stopped
             self._stopped.discard(event.worker)
 
     def _keep_time(self, event: Event) -> None:

@@ -143,7 +143,7 @@ def _with_results(page: Page, events: _SharedEvents, summary: Mapping[str, Any],
         pictures = draw_models(plots)
     notes = describe_caveats(summary)
     if names := summary.get("validation_sites_left_out"):
-        notes.append(f"The results do not include {first_names(names, 8)}, which sent no metrics of the final model.")
+        notes.append(f"The results do not include {first_names(names, 8)}, which sent no metrics for the final model.")
     if names := summary.get("metrics_omitted"):
         notes.append(f"Values of {first_names(names, 8)} that come from a single site are left out. Only the organizer has them.")
     if omitted := summary.get("files_omitted"):

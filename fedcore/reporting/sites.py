@@ -153,19 +153,19 @@ class SiteResults:
             "alone": "Alone: the model that the site trained on its own data, for as many rounds and epochs.",
             "federated": "Federated: the final global model.",
             "pooled": "Pooled: a model trained on the data of all sites in one place.",
-            "gain": "Gain: how much better federated is than alone; if its interval includes 0, it may be chance.",
+            "gain": "Gain: how much better federated is than alone; if its interval includes 0, it may be due to chance.",
         }
         note = " ".join(meanings[name] for name in head)
         if by_metric:
             note = f"On the validation data of {eval_sites[0] or ALL_SITES} (samples: {self._samples(eval_sites[0])}). {note}"
             rows = [(name, *cells(eval_sites[0], name)) for name in self.metrics]
-            return Table("Alone against federated", ("metric", *head), rows, shown.explain(note))
+            return Table("Training alone vs. federated training", ("metric", *head), rows, shown.explain(note))
         direction = {"max": " (higher is better)", "min": " (lower is better)"}.get(self._modes.get(self.metric, ""), "")
         note = f"{self.metric}{direction} on each site's validation data. {note}"
         if None in eval_sites:
             note += " Mean of sites: weighted by samples, over the sites that have all values."
         rows = [(site or "mean of sites", *cells(site, self.metric)) for site in eval_sites]
-        return Table("Alone against federated", ("site", *head), rows, shown.explain(note))
+        return Table("Training alone vs. federated training", ("site", *head), rows, shown.explain(note))
 
     def _by_site(self) -> Table | None:
         ordered = dict.fromkeys([*self._eval_sites, *self.sites[:_MAX_SITES], None])

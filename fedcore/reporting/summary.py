@@ -57,7 +57,8 @@ def summarize(
     end
         Result of a run without a ``run_finished`` event. By default, such a run is ``Interrupted``.
     worker_restarts, coordinator_restarts
-        Numbers counted by the supervisor. By default, they are derived from the events.
+        Starts after the first, as counted by the supervisor, including those that continued the run.
+        By default, they are derived from the events.
     """
     state = RunState.of(events)
     started, finished, size, evaluated = state.started, state.finished, state.size, state.evaluated
@@ -105,8 +106,10 @@ def summarize(
             {"workers_lost_state": {names.get(name, name): number for name, number in state.state_lost.items()}} if state.state_lost else {}
         ),
         **({"rollbacks": rollbacks} if rollbacks else {}),
-        "worker_restarts": state.worker_restarts if worker_restarts is None else worker_restarts,
-        "coordinator_restarts": state.coordinator_restarts if coordinator_restarts is None else coordinator_restarts,
+        "worker_restarts": state.worker_restarts if worker_restarts is None else max(worker_restarts - state.continued_workers, 0),
+        "coordinator_restarts": state.coordinator_restarts
+        if coordinator_restarts is None
+        else max(coordinator_restarts - state.continued_coordinators, 0),
         "bytes": {"sent": state.traffic.sent, "received": state.traffic.received},
         "run_dir": str(run_dir.absolute()),
     }
@@ -193,7 +196,7 @@ def describe_best_coverage(summary: Mapping[str, Any]) -> str:
     coverage = summary.get("best", {}).get("coverage", {})
     nouns = {"clients": "simulated clients", "workers": "workers", "samples": "samples"}
     parts = [f"{coverage[name][0]:,} of {coverage[name][1]:,} {noun}" for name, noun in nouns.items() if name in coverage]
-    return f"covers only {' and '.join(parts)}, so it may be luck" if parts else ""
+    return f"covers only {' and '.join(parts)}, so it may be due to chance" if parts else ""
 
 
 def _name_rounds(numbers: Collection[int]) -> str:
@@ -208,7 +211,7 @@ def describe_note(site: str, note: str) -> str:
 def describe_progress(summary: Mapping[str, Any]) -> str:
     """Return the completed and the planned rounds, as in ``3 of 10 rounds``."""
     target = summary["rounds_target"]
-    return "no training" if target == 0 else f"{summary['rounds_completed']} of {target or '?'} rounds"
+    return "no training" if target == 0 else f"{summary['rounds_completed']} of {count(target, 'round') if target else '? rounds'}"
 
 
 def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
@@ -224,7 +227,9 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         sentences.append(f"{listed} could not finish with the final model")
     if lost := summary.get("workers_lost_state"):
         listed = first_names([f"{name} (after round {number})" for name, number in lost.items()], 5)
-        sentences.append(f"{listed} lost the client state and went on from the initial one, so the result differs from an undisturbed run")
+        sentences.append(
+            f"{listed} lost the client state and continued from the initial state, so the result differs from an undisturbed run"
+        )
     if away := summary.get("sites_undelivered"):
         sentences.append(f"the final model has not reached {first_names(away, 5)} yet")
     if away := summary.get("sites_without_results"):
@@ -239,7 +244,7 @@ def describe_caveats(summary: Mapping[str, Any]) -> list[str]:
         and not any(name.startswith(TEST_PREFIX) for name in (*summary["metrics"], *summary.get("metrics_omitted", ())))
     ):
         whose = first_names(summary.get("validation_sites", ["workers.evaluators"]), 5)
-        sentences.append(f"no worker of {whose} has sent metrics of the final model, so there is no result on the test set")
+        sentences.append(f"no worker of {whose} sent metrics for the final model, so there is no result on the test set")
     if failed := summary.get("metrics_failed"):
         advice = "return None for a metric that is only undefined on a site's data"
         when = _name_rounds(sorted({number for numbers in failed.values() for number in numbers}))

@@ -208,6 +208,7 @@ class Tables:
                 self._current.skipped_s += event.seconds
             case RunContinued():
                 self._current.skipped_s += event.paused_s
+                self._current.add_bytes(*self._traffic.add(event))
             case WorkerLost():
                 self._current.counts["lost"] += 1
             case RoundDeadlineMissed():

@@ -180,7 +180,7 @@ def _too_large(what: str, sizes: Mapping[str, int]) -> ProjectError:
     largest = ", ".join(f"{name} ({_size(sizes[name])})" for name in sorted(sizes, key=lambda name: -sizes[name])[:_SHOWN])
     return ProjectError(
         f"{what}; a project may have {_size(MAX_BYTES)} after compression and {_size(MAX_UNPACKED_BYTES)} before. The largest files are "
-        f"{largest}. Name what is not needed in .fedcoreignore and mount data with workers.data, or build an image"
+        f"{largest}. List unneeded files in .fedcoreignore and mount data with workers.data, or build an image"
     )
 
 

@@ -85,7 +85,7 @@ def _checked(where: Path, line: str) -> str:
         shown = re.sub(r"//[^/\s]*@", "//...@", " ".join(line.split()))  # without a password
         raise ProjectError(
             f'{where}: cannot install "{shown}" on a cluster; allowed: names with versions, such as scikit-learn>=1.5, which come from the '
-            "administrator's index. For URLs, paths, hashes and other options of pip, build an image"
+            "administrator's index. For URLs, paths, hashes and other pip options, build an image"
         )
     return text
 

@@ -59,7 +59,7 @@ class Batching:
         """
         weights, extra = (file.tensors(), {}) if request is None else request.arguments()
         if request is not None and (extra or request.call.method != "train"):
-            self._fall_back("the strategy sends extra arrays, or calls another method than train()", None)
+            self._fall_back("the strategy sends extra arrays, or calls a method other than train()", None)
             yield from clients
             return
         epochs, first = 1.0 if order.work is None else order.work.epochs, list(islice(clients, 1))

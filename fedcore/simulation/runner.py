@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import psutil
 
 from fedcore._util.process.log import log_event
+from fedcore._util.text import count
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
@@ -189,7 +190,7 @@ class SimulatedClients:
         """Hand the final model in ``file`` to each client."""
         reports = self._collect(order, file, Client.finish)
         failed = [f"client {index}: {report.declined}" for index, report in reports.items() if report.declined]
-        reason = f"{len(failed)} clients failed, the first one was {failed[0]}"[:MAX_REASON_CHARS] if failed else ""
+        reason = f"{count(len(failed), 'client')} failed; the first was {failed[0]}"[:MAX_REASON_CHARS] if failed else ""
         return _combine(order, reports.values()).model_copy(update={"declined": reason})
 
     def _collect(

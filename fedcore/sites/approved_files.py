@@ -1,4 +1,4 @@
-"""The files that a site approves with a job, and their checksum (docs/site-policy.md, "Which files are approved")."""
+"""The files that a site approves with a job, and their checksum (docs/reference/site-policy.md, "Which files are approved")."""
 
 from __future__ import annotations
 

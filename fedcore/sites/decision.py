@@ -58,9 +58,9 @@ def admit(policy: SitePolicy, job: JobRecord) -> Grant:
     if job.source == "hub" and not policy.code_reviewers:
         problems.append(f"{NO_HUB_CODE}; its administrator can allow reviewed code with fedcore site allow-code NAME")
     elif job.source == "hub" and job.files and not has_entrypoint(job.files, offer.entrypoint):
-        problems.append(f"{offer.entrypoint} is not in its archive, so other code would run than a reviewer is shown")
+        problems.append(f"{offer.entrypoint} is not in its archive, so the code that runs would differ from what a reviewer sees")
     elif job.source == "installed" and offer.entrypoint.startswith(ANALYSES) and not names_entrypoint(policy, offer):
-        problems.append(f"this installation lacks {offer.entrypoint}; install the organizer's version of FedCore with the extra tables")
+        problems.append(f"this installation lacks {offer.entrypoint}; install the organizer's version of FedCore with the tables extra")
     elif job.source == "installed" and not names_entrypoint(policy, offer):
         problems.append(f"it brings no code, and no rule of the policy allows the installed {offer.entrypoint}")
     elif not job.code_sha256:
@@ -121,7 +121,7 @@ def _find_changes(approval: Approval, grant: Grant, job: JobRecord) -> Iterator[
     if approval.dataset != grant.name:
         yield f"it was approved for the dataset {approval.dataset}"
     if job.started_at is None and not set(job.risks) <= set(approval.accepted_risks):
-        yield "its trial has found that it could reveal individuals"
+        yield "its trial found that it could reveal individuals"
     yield from (one.problem for one in job.warnings if one not in approval.warnings)
 
 

@@ -12,6 +12,7 @@ import yaml
 from pydantic import ValidationError
 
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.text import count
 from fedcore.protocol.auth.keys import create_site_key, read_site_key, show_fingerprint
 from fedcore.sites.invitation import Reply
 from fedcore.sites.policy import SitePolicy, locate_policy
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
     from fedcore.sites.invitation import Invitation
 
-_HEADER = "# This site's datasets and limits. FedCore's docs/site-policy.md explains all fields.\n"
+_HEADER = "# This site's datasets and limits. FedCore's docs/reference/site-policy.md explains all fields.\n"
 _TABLES = {".csv", ".parquet"}
 
 
@@ -38,7 +39,7 @@ def join_federation(invitation: Invitation, name: str, file: Path, reviewers: Se
     if name not in invitation.sites:
         raise ValueError(f"the invitation is for {', '.join(invitation.sites)}, not for {name}")
     if not key.exists() and (other := next(folder.glob("*.key"), None)):
-        raise ValueError(f"{other} is here already; join in a folder of its own for each site")
+        raise ValueError(f"{other} is already here; use a separate folder for each site")
     # Name the file after its content, so that it never replaces another hub's certificate authority.
     authority = f"hub-{show_fingerprint(invitation.certificate_authority).replace(' ', '')[:16]}.pem"
     hub = {"url": invitation.address, "key": invitation.hub_key} | ({"caFile": authority} if invitation.certificate_authority else {})
@@ -47,7 +48,7 @@ def join_federation(invitation: Invitation, name: str, file: Path, reviewers: Se
         earlier = [url for url, one in hubs.items() if one != hub and (url == hub["url"] or one["key"] == hub["key"])]
         if earlier and not replace:
             raise ValueError(
-                f"{file} has another key, address or certificate for {earlier[0]}; verify the invitation by phone, then pass --replace"
+                f"{file} has a different key, address or certificate for {earlier[0]}; verify the invitation by phone, then pass --replace"
             )
         policy["hubs"] = [one for url, one in hubs.items() if url not in {*earlier, hub["url"]}] + [hub]
         if reviewers:
@@ -91,13 +92,13 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
         try:
             table = read_table(path, **table_format)
         except ImportError:
-            raise ValueError("reading a table needs the extra tables: pip install 'fedcore-fl[tables]'") from None
+            raise ValueError("reading a table needs the tables extra: pip install 'fedcore-fl[tables]'") from None
         except (ValueError, OSError) as error:
             raise ValueError(f"{error}\nTo declare the table's format, repeat this command with --format KEY=VALUE") from None
         if missing := [column for column in (checked.person, *(checked.columns or ())) if column and column not in table.columns]:
             raise ValueError(f"{path} has no column {', '.join(missing)}; its columns: {', '.join(table.columns)}")
         saved = f"; its format is saved in {_write_format(path, table_format)}" if table_format else ""
-    return f"{path}, with {len(table):,} rows and the columns {', '.join(table.columns)}{saved}"
+    return f"{path}, with {count(len(table), 'row', commas=True)} and the columns {', '.join(table.columns)}{saved}"
 
 
 def _write_format(path: Path, settings: Mapping[str, Any]) -> Path:

@@ -18,6 +18,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.process.options import is_loopback
+from fedcore._util.text import count
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.options import check_public, check_url
 from fedcore.protocol.conflicts import EVALUATOR, RECORD_PRIVACY, RELAY, find_conflicts
@@ -54,7 +55,9 @@ _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 def _refuse_moved(given: Any, moved: Mapping[str, str]) -> Any:
     """Raise ValueError with advice if a part of the policy has fields that now belong to a dataset."""
     if isinstance(given, dict) and (found := [f"{name} with {new}" for name, new in moved.items() if name in given]):
-        raise ValueError(f"these rules now belong under datasets.NAME: replace {'; '.join(found)}. See docs/site-policy.md, Datasets")
+        raise ValueError(
+            f"these rules now belong under datasets.NAME: replace {'; '.join(found)}. See docs/reference/site-policy.md, Datasets"
+        )
     return given
 
 
@@ -118,11 +121,11 @@ class SiteDataset(Model):
     min_samples: int | None = Field(None, ge=1)
     """Minimum number of samples to take part in a job at all, and behind each reply."""
     min_category_count: int = Field(_DEFAULTS.min_category_count, ge=1)
-    """Decline a regression if one of the site's categories has fewer people (docs/regression.md)."""
+    """Decline a regression if one of the site's categories has fewer people (docs/reference/analyses.md)."""
     max_parameter_ratio: float = Field(_DEFAULTS.max_parameter_ratio, gt=0)
     """Decline a regression that has more parameters per person."""
     privacy: PrivacyCeiling | None = None
-    """Allow only jobs with differential privacy, and only up to this total (docs/differential-privacy.md)."""
+    """Allow only jobs with differential privacy, and only up to this total (docs/guides/differential-privacy.md)."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -212,7 +215,7 @@ class JobRule(Model):
     dataset: str | None = None
     """The only dataset that these jobs may use. If unset, the one that a job names, or the site's only one."""
     secure_aggregation: Literal["required"] | None = None
-    """``required``: send updates only with secure aggregation, so that nobody sees them individually (docs/privacy.md)."""
+    """``required``: send updates only with secure aggregation, which hides individual ones (docs/explanation/secure-aggregation.md)."""
     roster: Path | None = None
     """For secure aggregation: YAML file with the public keys of all accepted peers. Relative paths are resolved against the policy file. If
     unset, ``fedcore site run`` accepts the partners that were approved with the job.
@@ -224,11 +227,11 @@ class JobRule(Model):
     With ``all``, jobs that sample their workers are refused.
     """
     clip_norm: float | None = Field(None, gt=0)
-    """Clip the delta between an update and the global model to this L2 norm (docs/odd-workers.md)."""
+    """Clip the delta between an update and the global model to this L2 norm (docs/guides/unreliable-workers.md)."""
     evaluate_only: bool = False
     """Take part only as an external validation site (``workers.evaluators``), and never train."""
     relay: RelaySettings | None = None
-    """Let ``fedcore site run`` start a relay for the site's devices instead of a worker (docs/relays.md)."""
+    """Let ``fedcore site run`` start a relay for the site's devices instead of a worker (docs/guides/relays.md)."""
     approved: ApprovedTerms | None = None
     """Set by ``fedcore site run`` in the policy that it gives to the workers of a job."""
 
@@ -278,9 +281,19 @@ class JobRule(Model):
     def check_work(self, epochs: float, last_round: int) -> list[str]:
         """Return the policy violations in the amount of work."""
         limits = self.limits
-        problems = [f"{epochs:g} epochs in one round, at most {limits.epochs:g} are allowed"] if epochs > limits.epochs else []
-        problems += [f"{epochs:g} epochs in one round, at least {limits.min_epochs:g} are required"] if epochs < limits.min_epochs else []
-        return problems + ([f"round {last_round}, at most {limits.rounds} are allowed"] if last_round > limits.rounds else [])
+        problems = (
+            [f"{count(epochs, 'epoch')} in one round, at most {count(limits.epochs, 'is', 'are')} allowed"]
+            if epochs > limits.epochs
+            else []
+        )
+        problems += (
+            [f"{count(epochs, 'epoch')} in one round, at least {count(limits.min_epochs, 'is', 'are')} required"]
+            if epochs < limits.min_epochs
+            else []
+        )
+        return problems + (
+            [f"round {last_round}, at most {count(limits.rounds, 'is', 'are')} allowed"] if last_round > limits.rounds else []
+        )
 
     def check_code(self, entrypoint: str, installed: str) -> list[str]:
         """Return the policy violations in the job's code. ``installed`` is the checksum of the project's files."""
@@ -318,7 +331,7 @@ class JobRule(Model):
         if problem := offer.cohort.members(self.members).problem:
             return [problem]
         smallest = offer.cohort.smallest
-        too_few = f"a sum may have only {smallest} organizations, at least {self.minimum_cohort} are required"
+        too_few = f"a sum may have only {count(smallest, 'organization')}, at least {self.minimum_cohort} are required"
         too_little = self.check_work(offer.cohort.min_epochs, 0) if offer.cohort.min_epochs < self.limits.min_epochs <= offer.epochs else []
         return too_little + ([too_few] if smallest < self.minimum_cohort else [])
 

@@ -308,7 +308,7 @@ class SiteStore:
         """Yield a job's decisions under a lock, and store the changes durably. Raise ValueError if that fails."""
         try:
             if (lock := lock_file(self.folder / ".decisions.lock", _LOCK_SECONDS)) is None:
-                raise ValueError(f"another process does not release {self._decisions}")
+                raise ValueError(f"another process has not released {self._decisions}")
             try:
                 decisions = self.read_decisions()
                 yield decisions.setdefault(job_id, Decisions())

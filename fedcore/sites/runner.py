@@ -545,7 +545,7 @@ class SiteRunner:
             public = NO_HUB_CODE if record.source == "hub" and not policy.code_reviewers else str(PublicCause.IMPORT) if is_missing else ""
             raise _RefusedError(str(error), public) from None
         if offer.cohort is not None and not offer.lists(self._settings.site, public_text(read_site_key(self._settings.key))):
-            raise ValueError("its list of partners has another key or other slots for this site")
+            raise ValueError("its list of partners has a different key or different slots for this site")
         if record.source == "hub" and not record.files and job.bad_archive[0] == record.code_sha256:
             raise _RefusedError(*[f"its code is refused: {job.bad_archive[1]}"] * 2)
         if record.source == "hub" or offer.code is None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
+
 if TYPE_CHECKING:
     from fedcore.protocol.messages import PrivacyPlan
     from fedcore.sites.offers import CohortTerms, Offer
@@ -26,7 +28,8 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None,
         "sites": None if offer.cohort else ", ".join(offer.sites),
         "parameters": ", ".join(f"{name}={'; '.join(value.splitlines())}" for name, value in offer.parameters.items()) or "none",
         **({"dataset": offer.dataset} if grant is None else _describe_data(grant)),
-        "work": ("evaluation only" if evaluates else f"{offer.rounds} rounds, up to {offer.epochs:g} epochs in each") + f"; {evaluations}",
+        "work": ("evaluation only" if evaluates else f"{count(offer.rounds, 'round')}, up to {count(offer.epochs, 'epoch')} in each")
+        + f"; {evaluations}",
         "slots": ", ".join(map(str, offer.indexes)) or "none",
         "workers": str(offer.replicas if offer.cohort is None else offer.cohort.workers),
         "unequal work": _describe_unequal_work(offer),
@@ -39,7 +42,7 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None,
         "privacy": _describe_privacy(offer.privacy),
         "protection": _PROTECTED if grant is not None and grant.disclosure.level == "noisy" else _UNPROTECTED,
         "warning": grant and grant.disclosure.warning,
-        "sampling": f"{offer.per_round} workers in each round" if offer.per_round and offer.cohort is None else None,
+        "sampling": f"{count(offer.per_round, 'worker')} in each round" if offer.per_round and offer.cohort is None else None,
     }
     rule = None if policy is None else policy.rule(offer.name)
     partners = [] if offer.cohort is None else _describe_cohort(offer.cohort, set(offer.indexes), rule.members if rule else None)
@@ -50,7 +53,9 @@ def _describe_data(grant: Grant) -> dict[str, str | None]:
     dataset, disclosure = grant.dataset, grant.disclosure
     people = f"{dataset.person} identifies a person" if dataset.person else "each row counts as one person"
     unchecked = (
-        f"the code can read all; check that it uses only {', '.join(dataset.columns)}" if dataset.columns else "the code can read all"
+        f"the code can read all columns; check that it uses only {', '.join(dataset.columns)}"
+        if dataset.columns
+        else "the code can read all columns"
     )
     return {
         "dataset": f"{grant.name}{f' ({dataset.path})' if dataset.path else ''}; {people}",
@@ -62,7 +67,7 @@ def _describe_data(grant: Grant) -> dict[str, str | None]:
 def _describe_unequal_work(offer: Offer) -> str | None:
     if offer.cohort is None or offer.cohort.min_epochs >= offer.epochs / 2:
         return None
-    return f"partners may be told to train only {offer.cohort.min_epochs:g} epochs, and their updates then hardly hide this site's"
+    return f"partners may be told to train only {count(offer.cohort.min_epochs, 'epoch')}, and their updates then hardly hide this site's"
 
 
 def _describe_reveal(reveal: Reveal, offer: Offer, grant: Grant | None, *, decided: bool) -> str:

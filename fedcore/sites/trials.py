@@ -76,7 +76,7 @@ class Trials:
         """Record the outcome of a trial whose process has ended."""
         self.running.pop(job.id, None)
         folder = self._folder / job.id
-        problem = f"The trial has ended without a result (exit code {exited.exit_code}). {last_line(folder / f'{TRIAL}.log')}"
+        problem = f"The trial ended without a result (exit code {exited.exit_code}). {last_line(folder / f'{TRIAL}.log')}"
         outcome = _failed(problem, "Ask your administrator to check the free memory, and the launcher if the policy has one.")
         with suppress(OSError, ValueError):
             outcome = TrialOutcome.model_validate_json((folder / OUTCOME).read_bytes())

@@ -1,7 +1,8 @@
 """Which options a job uses, and the table of those that cannot be combined.
 
 Each option declares what it needs and what it takes away. Two options conflict if one removes what the other needs
-(`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of the CRD and docs/compatibility.md all follow from that.
+(`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of the CRD and docs/reference/compatibility.md all follow
+from that.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ JOB_OPTIONS = (
     Option(
         "aggregation.algorithm",
         tuple(SERVER_OPTIMIZERS),
-        removes={Capability.PLAIN_AGGREGATE: "that algorithm is a server optimizer already"},
+        removes={Capability.PLAIN_AGGREGATE: "that algorithm is already a server optimizer"},
     ),
     conflicts.OTHER_ALGORITHM,
     conflicts.SERVER_OPTIMIZER,
@@ -128,7 +129,7 @@ def _literal(value: object) -> str:
 
 
 def reference_page() -> str:
-    """Return docs/compatibility.md."""
+    """Return docs/reference/compatibility.md."""
 
     def involving(options: tuple[Option, ...]) -> list[str]:
         return _table(one for one in find_conflicts([*JOB_OPTIONS, *options]) if one.option in options or one.other in options)
@@ -143,7 +144,7 @@ def reference_page() -> str:
         "",
         "`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy does more than train if it has `methods`",
         "other than `train`, or if it asks for anything but the mean of the trained models. The latter fails the job",
-        "[when the request is made](strategies.md#strategies-that-only-train).",
+        "[when the request is made](../guides/strategies.md).",
         "",
         *_table(find_conflicts(JOB_OPTIONS)),
         "",
@@ -162,7 +163,7 @@ def reference_page() -> str:
         "",
         "## Flower apps",
         "",
-        "These are refused when the job is derived from [the app](flower.md), as are the fields that the app sets itself.",
+        "These are refused when the job is derived from [the app](../guides/flower.md), as are the fields that the app sets itself.",
         "",
         *involving((conflicts.FLOWER_APP,)),
     ]

@@ -1,4 +1,4 @@
-"""Generate the CustomResourceDefinition and its reference page (docs/crd.md) from the models."""
+"""Generate the CustomResourceDefinition and its reference page (docs/reference/job.md) from the models."""
 
 from __future__ import annotations
 
@@ -235,7 +235,7 @@ def reference() -> str:
         "Written by the operator. Unknown values are left out.\n",
         _table(status, with_default=False),
         "## FederatedSite\n",
-        f"{site['description']} [Sites on a cluster](gateway.md) has an example.\n",
+        f"{site['description']} [Connect outside sites to a cluster](../guides/gateway.md) has an example.\n",
         _table({"properties": {"spec": site["properties"]["spec"]}}, with_default=True),
         _table({"properties": {"status": site["properties"]["status"]}}, with_default=False),
     ]

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 import yaml
 from pydantic import TypeAdapter, ValidationError
 
-from fedcore._util.text import printable
+from fedcore._util.text import count, printable
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec import field_schema as schema
 from fedcore.spec.field_schema import FieldPath, parse_field, show_field
@@ -332,11 +332,11 @@ def _message(error_type: str, value: Any, wanted: schema.Schema, text: str | Non
         case "greater_than" | "greater_than_equal" | "less_than" | "less_than_equal":
             return f"{show_value(value, text)} is out of range; allowed: {allowed}"
         case "string_too_long":
-            return f"{len(value)} characters long; allowed: {allowed}"
+            return f"{count(len(value), 'character')} long; allowed: {allowed}"
         case "string_too_short":
             return f"empty; allowed: {allowed}"
         case "too_long":
-            return f"{len(value)} entries; allowed: {allowed}"
+            return f"{count(len(value), 'entry', 'entries')}; allowed: {allowed}"
         case "literal_error" if isinstance(value, str):
             words = wanted.get("enum") or [wanted.get("const", "")]
             near = schema.meant(value, words)

@@ -1,7 +1,7 @@
 """The FederatedJob as pydantic models, parsed by the command line, the coordinator and the operator.
 
 `FederatedJob` and its `Spec` are at the end, because Python needs their parts first. The docstring of a field is its documentation in
-``kubectl explain`` and docs/crd.md.
+``kubectl explain`` and docs/reference/job.md.
 
 A rule across fields is written twice in its model: as a validator, which names the field to change (`broken`), and in CEL (`rule`), which
 makes the API server refuse the job at ``kubectl apply``.
@@ -22,6 +22,7 @@ from pydantic.alias_generators import to_camel
 from pydantic_core import PydanticCustomError
 
 from fedcore._util.files.strict_model import Model
+from fedcore._util.text import count as pluralize
 from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
 from fedcore.aggregation.codecs.registry import COMPRESSING
 from fedcore.aggregation.transforms.registry import TRANSFORMS
@@ -187,12 +188,12 @@ class ScriptSpec(Model):
     """Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker's index, the number
     of workers, the worker's data path, the number of epochs in the whole job, and ``spec.seed``."""
     processes: int = Field(1, ge=1, le=64)
-    """Processes of each worker, such as one per GPU. More than one are started with ``torchrun``."""
+    """Processes of each worker, such as one per GPU. Multiple processes are started with ``torchrun``."""
 
     @model_validator(mode="after")
     def _fits(self) -> Self:
         if len(shlex.join(self.args)) > MAX_PARAMETER_CHARS:
-            raise broken(("args", f"they are too long; allowed: {MAX_PARAMETER_CHARS} characters together"))
+            raise broken(("args", f"they are too long; allowed: {MAX_PARAMETER_CHARS} characters in total"))
         return self
 
 
@@ -234,8 +235,8 @@ class TaskSpec(Model):
     ``privacy``, detailed if a strategy calls methods other than ``train``, and otherwise aggregate. Built-in analyses know their level.
     """
     stall_seconds: int | None = Field(None, ge=1, le=_YEAR)
-    """Time after which a training that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
-    If unset, ten times the worker's longest earlier training and at least 60 s, or a day for its first. It may be changed at any time.
+    """Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
+    If unset, ten times the worker's longest earlier call and at least 60 s, or a day for its first. It may be changed at any time.
     """
 
     @property
@@ -272,7 +273,7 @@ class StrategySpec(Model):
         "", max_length=256, json_schema_extra=_DEPENDS | {"pattern": f"^{_IDENTIFIERS}:{_IDENTIFIERS}$"}
     )
     """Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image.
-    If unset, that of ``task.analysis``."""
+    If unset, the strategy of ``task.analysis``."""
     parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field({}, max_length=64)
     """Strings that are passed to the strategy. Sites do not see them."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern="^[A-Za-z][A-Za-z0-9_]*$")], ...] = Field(
@@ -281,7 +282,7 @@ class StrategySpec(Model):
     """Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping,
     baselines and scripts."""
     timeout_seconds: int = Field(600, ge=1, le=_WEEK)
-    """Time limit of the strategy's work in one round, after which the job fails with StrategyFailed."""
+    """Time limit for the strategy's work in one round, after which the job fails with StrategyFailed."""
 
 
 class Study(Model):
@@ -292,9 +293,9 @@ class Study(Model):
     purpose: str = Field("", max_length=2000)
     """Why the data is needed, in plain language."""
     contact: str = Field("", max_length=300)
-    """Who asks, and how to reach them."""
+    """Who is asking, and how to reach them."""
     ethics_reference: str = Field("", max_length=200)
-    """Reference of the ethics approval."""
+    """Reference number of the ethics approval."""
     metrics: tuple[Name, ...] = Field(("loss", "accuracy", "roc_auc"), max_length=64, strict=False)
     """Metrics that the sites are asked to share if the task reports them, in addition to ``evaluation.metric``."""
 
@@ -308,13 +309,13 @@ class ProjectSpec(Model):
     config_maps: tuple[ObjectName, ...] = Field(min_length=1, max_length=8, strict=False)
     """ConfigMaps with the parts of a gzipped tar file, in order, each under the key ``archive``."""
     sha256: str = Field(max_length=64, pattern="^[0-9a-f]{64}$")
-    """SHA-256 of the whole file. A pod does not run files with another digest."""
+    """SHA-256 of the whole file. A pod does not run files with a different digest."""
     requirements: tuple[
         Annotated[str, Field(max_length=256, json_schema_extra={"pattern": REQUIREMENT}), AfterValidator(_requirement)], ...
     ] = Field((), max_length=256, strict=False)
     """Packages that the project needs, such as ``scikit-learn>=1.5``. Those that the image lacks come from the administrator's index."""
     for_sites: bool | None = None
-    """Offer the archive to the job's sites, because it has the task's code. Otherwise they never get it."""
+    """Offer the archive to the job's sites, because it contains the task's code. Otherwise they never get it."""
 
 
 class DataEntry(Model):
@@ -430,7 +431,7 @@ class Workers(Model):
     evaluators, the job only evaluates ``task.initialWeights``.
     """
     image: Image | None = None
-    """Container image of the workers. If unset, that of the job's profile applies."""
+    """Container image of the workers. If unset, the image in the job's profile is used."""
     template: dict[str, Any] | None = None
     """Pod template of the workers. It is merged over secure defaults."""
     data: tuple[DataEntry, ...] = Field((), max_length=64, strict=False)
@@ -554,7 +555,7 @@ class Quorum(Model):
     If unset, a quarter of the time to quorum, at least 1 s.
     """
     round_timeout_seconds: int = Field(600, ge=1, le=_WEEK)
-    """Time limit of a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting."""
+    """Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting."""
     loss_grace_period_seconds: int = Field(900, ge=0, le=_WEEK, json_schema_extra=_DEPENDS)
     """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites."""
     workers_per_round: int | None = Field(None, ge=1, le=1000)
@@ -765,7 +766,9 @@ _S3_URL = r"^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*
 
 def _s3_url(url: str) -> str:
     if not re.fullmatch(_S3_URL, url):
-        raise ValueError("must be s3://BUCKET/PREFIX, such as s3://my-bucket/runs/mnist; the prefix may have letters, digits and _ . = - /")
+        raise ValueError(
+            "must be s3://BUCKET/PREFIX, such as s3://my-bucket/runs/mnist; the prefix may contain letters, digits and _ . = - /"
+        )
     return url.rstrip("/")
 
 
@@ -796,7 +799,7 @@ class CheckpointSpec(Model):
     """Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can
     continue on any machine. A volume is then not needed."""
     when_deleted: Literal["Retain", "Delete"] | None = None
-    """What happens to the claim that the operator has created when the job is deleted, also by its TTL. If unset, ``Retain``."""
+    """What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, ``Retain``."""
     ephemeral: bool | None = None
     """Use no volume. The model is then lost when the job ends, and a restarted coordinator begins at round 1."""
     keep: int = Field(3, ge=2, le=1000)
@@ -822,7 +825,7 @@ class CoordinatorSpec(Model):
     """Pod and checkpoints of the coordinator, which averages the updates."""
 
     image: Image | None = None
-    """Container image of the coordinator. If unset, that of the job's profile applies."""
+    """Container image of the coordinator. If unset, the image in the job's profile is used."""
     template: dict[str, Any] | None = None
     """Pod template of the coordinator. It is merged over secure defaults."""
     max_restarts: int = Field(3, ge=0, le=100)
@@ -1061,7 +1064,7 @@ class Spec(Model):
     startup_deadline_seconds: int = Field(1800, ge=0, le=_WEEK, json_schema_extra=_DEPENDS)
     """Time limit until enough workers for a quorum are ready. 0 means no limit. If unset, 1800, or no limit in a job with sites."""
     active_deadline_seconds: int | None = Field(None, ge=1, le=_YEAR)
-    """Time limit of the job. It is reset when a job is resumed or continued."""
+    """Time limit for the job. It is reset when a job is resumed or continued."""
     ttl_seconds_after_finished: int | None = Field(None, ge=0, le=_YEAR)
     """Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The checkpoint volume is kept by default."""
     clean_pod_policy: Literal["Running", "All", "None"] = "Running"
@@ -1183,7 +1186,7 @@ class Spec(Model):
             raise broken((conflict.option.path, conflict.message))
         clip, maximum = self.aggregation.clip_norm, self.aggregation.max_norm
         if self.compression is not None and clip is not None and maximum is not None and maximum < 1.2 * clip:
-            raise broken(("aggregation.maxNorm", f"{self.compression} rounds updates after their clipping; allow 1.2 times clipNorm"))
+            raise broken(("aggregation.maxNorm", f"{self.compression} rounds updates after clipping them; allow 1.2 times clipNorm"))
         return self
 
     @property
@@ -1273,7 +1276,9 @@ class Spec(Model):
         if simulation is None:
             return self
         if replicas > simulation.sample_size:
-            raise broken(("workers.replicas", f"{replicas} is above the {simulation.sample_size} simulated clients of a round"))
+            raise broken(
+                ("workers.replicas", f"{replicas} is above the {pluralize(simulation.sample_size, 'simulated client')} of a round")
+            )
         return self
 
     @property
@@ -1331,7 +1336,11 @@ class Spec(Model):
             return self
         replicas, quorum, algorithm = self.workers.trainers, self.quorum, self.aggregation.algorithm
         if quorum.min_workers > replicas:
-            limit = f"the {replicas} workers that train" if self.workers.evaluators else f"workers.replicas ({replicas})"
+            limit = (
+                f"the {pluralize(replicas, 'worker that trains', 'workers that train')}"
+                if self.workers.evaluators
+                else f"workers.replicas ({replicas})"
+            )
             raise broken(("quorum.minWorkers", f"{quorum.min_workers} is above {limit}, so no round could end"))
         if quorum.min_workers > sample_size(quorum, replicas):
             limit = f"workersPerRound ({quorum.workers_per_round})"

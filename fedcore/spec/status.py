@@ -73,13 +73,13 @@ class LastExit(StatusModel):
     """How an attempt ended."""
 
     reason: Word
-    """Reason for the end, for example OOMKilled, Evicted or Deleted."""
+    """Why it ended, for example OOMKilled, Evicted or Deleted."""
     exit_code: int | None = None
     """Exit code of the container. Unset if the pod disappeared without one."""
     message: Annotated[str, Field(max_length=COORDINATOR_EXIT_CHARS)] = ""
     """Message of the process or of Kubernetes."""
     time: Time
-    """Time of the end."""
+    """Time at which it ended."""
 
 
 class CoordinatorStatus(StatusModel):
@@ -227,9 +227,9 @@ class SiteMessage(StatusModel):
     site: Word
     """Name of the site."""
     reason: Annotated[str, Field(max_length=MISSING_CHARS)] = ""
-    """Why it does not take part at the moment, for example because it has yet to approve."""
+    """Why it is not taking part at the moment, for example because it has yet to approve."""
     note: Annotated[str, Field(max_length=MISSING_CHARS)] = ""
-    """The start of its note. Its FederatedSite has all of it."""
+    """The start of its note. Its FederatedSite contains the full text."""
 
 
 class ProgressStatus(StatusModel):
@@ -277,7 +277,7 @@ class Ending(StatusModel):
     """The operator's request to the coordinator to end the job."""
 
     reason: Word
-    """Reason for the end."""
+    """Reason for ending the job."""
     message: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
     """Human-readable explanation."""
     since: Time
@@ -288,7 +288,7 @@ class ResultStatus(StatusModel):
     """Result that the coordinator reported when the job ended."""
 
     reason: Word
-    """Reason for the end."""
+    """Reason for ending the job."""
     rounds: Count = 0
     """Number of completed rounds."""
     metrics: tuple[MetricValue, ...] = Field((), max_length=32)
@@ -302,11 +302,11 @@ class ResultStatus(StatusModel):
     workers_with_state: Count = 0
     """Number of workers that have saved a client state, which they need if the job is continued."""
     workers_lost_state: Count = 0
-    """Number of workers that lost their client state and went on from the initial one."""
+    """Number of workers that lost their client state and continued from the initial state."""
 
 
 class Continuation(StatusModel):
-    """The latest time that the job was continued after its end."""
+    """The latest time that the job was continued after it ended."""
 
     count: Count
     """Number of times that the job has been continued."""
@@ -347,7 +347,7 @@ class Status(StatusModel):
     phase: Literal["", "Pending", "Suspended", "Queued", "Starting", "Running", "Degraded", "Succeeded", "Failed"] = ""
     """Summary of the state. The conditions give the reasons."""
     last_heartbeat_time: Time | None = None
-    """Last sign of life of the operator, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec."""
+    """The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec."""
     start_time: Time | None = None
     """Time at which the job was started, or last resumed, continued or admitted by a gang scheduler."""
     quorum_first_met_time: Time | None = None
@@ -365,7 +365,7 @@ class Status(StatusModel):
     observed_resume_count: Count | None = None
     """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
     continuation: Continuation | None = None
-    """The latest time that the job was continued after its end. Restarts and disruptions are counted from then."""
+    """The latest time that the job was continued after it ended. Restarts and disruptions are counted from then."""
     attempt_base: Annotated[int, Field(ge=1)] = 1
     """Attempt of the workers that ``workerIndexes`` does not list."""
     coordinator: CoordinatorStatus = CoordinatorStatus()

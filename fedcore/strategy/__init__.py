@@ -1,18 +1,16 @@
-"""The public API for writing strategies: the server's side of a federated algorithm. See docs/strategies.md.
+"""The public API for writing strategies: the server's side of a federated algorithm. See docs/guides/strategies.md.
 
 ``spec.strategy.entrypoint`` names a subclass of `Strategy`, or any callable that takes a `StrategyContext` and returns one.
 
-================= ===================================================================================
-`Strategy`        base class with the methods ``start``, ``request`` and ``update``
-`Request`         what the clients do in a round, and how their replies are reduced
-`Replies`         the reduced replies
-`Done`            ends the job with a result
-`StrategyContext` parameters, and where to put metrics and result files
-`StrategyError`   ends the job with a message for the user
-`FedAvg`          federated averaging, to subclass or to use in a chain
-`chain`           runs strategies in sequence
-`run_in_process`  runs a strategy with a list of tasks, for its unit tests
-================= ===================================================================================
+- `Strategy`: base class with the methods ``start``, ``request`` and ``update``
+- `Request`: what the clients do in a round, and how their replies are reduced
+- `Replies`: the reduced replies
+- `Done`: ends the job with a result
+- `StrategyContext`: parameters, and where to put metrics and result files
+- `StrategyError`: ends the job with a message for the user
+- `FedAvg`: federated averaging, to subclass or to use in a chain
+- `chain`: runs strategies in sequence
+- `run_in_process`: runs a strategy with a list of tasks, for its unit tests
 """
 
 from fedcore.strategy.errors import StrategyError

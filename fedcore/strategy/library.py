@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from fedcore._util.text import count
 from fedcore.strategy.errors import StrategyError
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
 
@@ -86,7 +87,7 @@ class Chain(Strategy):
         done = stage.finish(state["state"])
         if stage is not self._stages[-1]:
             raise StrategyError(
-                f"{type(stage).__name__} was not done after {self.context.rounds} rounds; raise spec.rounds, or let it return Done"
+                f"{type(stage).__name__} was not done after {count(self.context.rounds, 'round')}; raise spec.rounds, or let it return Done"
             )
         return done
 

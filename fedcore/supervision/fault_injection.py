@@ -9,6 +9,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
 from fedcore.protocol.events import Event, RoundClosed, RoundOpened, TaskSent
 
 if TYPE_CHECKING:
@@ -66,11 +67,11 @@ def problems(kills: Iterable[Kill], slows: Iterable[Slow], replicas: int, rounds
     found = []
     for kill in kills:
         if kill.index is not None and kill.index >= replicas:
-            found.append(f"--kill {kill}: there are {replicas} workers, worker-0 to worker-{replicas - 1}")
+            found.append(f"--kill {kill}: the job has {count(replicas, 'worker')}, worker-0 to worker-{replicas - 1}")
         if kill.round > rounds:
-            found.append(f"--kill {kill}: the job has {rounds} rounds")
+            found.append(f"--kill {kill}: the job has {count(rounds, 'round')}")
     found += [
-        f"--slow worker-{slow.index}: there are {replicas} workers, worker-0 to worker-{replicas - 1}"
+        f"--slow worker-{slow.index}: the job has {count(replicas, 'worker')}, worker-0 to worker-{replicas - 1}"
         for slow in slows
         if slow.index >= replicas
     ]

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
+from fedcore._util.text import count
 from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, after_end
 from fedcore.protocol.events import CoordinatorExited, CoordinatorGaveUp, Notice, WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason, Phase
@@ -272,7 +273,7 @@ class Supervisor:
         message = f"{process.name} ended with exit code {exited.exit_code}{f': {exited.message}' if exited.message else ''}"
         fatal = after.cause is Cause.FATAL
         if not fatal:
-            message += f"; {after.record.restarts} of {process.policy.max_restarts} restarts are used up"
+            message += f"; {after.record.restarts} of {count(process.policy.max_restarts, 'restart is', 'restarts are')} used up"
         if process.index is None:
             return self._decide(End(Phase.FAILED, EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.COORDINATOR_FAILED, message), now)
         self._gone.add(process.index)

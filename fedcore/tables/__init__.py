@@ -1,4 +1,4 @@
-"""Read tables from CSV and Parquet files, as the sites have them. What is ambiguous is refused; see docs/tables.md.
+"""Read tables from CSV and Parquet files, as the sites have them. What is ambiguous is refused; see docs/reference/tables.md.
 
 ============== =================================================================================================
 `table_format` the settings that a site declares in a file beside its table

@@ -78,7 +78,9 @@ def convert_columns(
     if public:
         raise TableError(
             f"the table needs a format file: {'; '.join(public)}",
-            "\n  ".join([f"cannot read {file} without more settings in {find_format_file(file)} (see docs/tables.md):", *private]),
+            "\n  ".join(
+                [f"cannot read {file} without more settings in {find_format_file(file)} (see docs/reference/tables.md):", *private]
+            ),
         )
     return pl.DataFrame(converted)
 

@@ -57,7 +57,9 @@ class TableEncoding(BaseModel):
         is_date = isinstance(dtype, pl.Date | pl.Datetime)
         if column.count() and not (is_date if name in self.dates else dtype.is_numeric() or dtype == pl.Boolean):
             kind = "date" if name in self.dates else "number"
-            raise TableError(f"{name} must be a {kind}", f'column "{name}" is not a {kind}; declare its format (see docs/tables.md)')
+            raise TableError(
+                f"{name} must be a {kind}", f'column "{name}" is not a {kind}; declare its format (see docs/reference/tables.md)'
+            )
         center, scale = self.scales.get(name, (0, 1))
         numbers = (column.dt.epoch("s") if is_date else column).cast(pl.Float64)
         return ((numbers - center) / scale).cast(pl.Float32).to_numpy()

@@ -68,8 +68,9 @@ def site_table(context: Context) -> Path:
 def read_table(path: Path | str, *, usecols: Collection[str] | None = None, float32: Collection[str] = (), **settings: Any) -> pl.DataFrame:
     r"""Read a CSV or Parquet file, or a folder of them with the same columns.
 
-    The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see docs/tables.md.
-    Without one, empty cells, ``NA`` and ``?`` are missing, dates must be ISO 8601, and whatever is ambiguous is refused.
+    The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see
+    docs/reference/tables.md. Without one, empty cells, ``NA`` and ``?`` are missing, dates must be ISO 8601, and whatever is ambiguous is
+    refused.
 
     Parameters
     ----------

@@ -66,7 +66,7 @@ class Column(BaseModel):
 class Schema(BaseModel):
     """The columns of all sites' tables and their pooled statistics, with which every site encodes its table in the same way.
 
-    ``fedcore stats --schema`` writes it to a file. See docs/statistics.md.
+    ``fedcore stats --schema`` writes it to a file. See docs/guides/statistics.md.
 
     Attributes
     ----------

@@ -87,7 +87,7 @@ class TableFormat(Model):
         if self.header is False and not self.columns:
             raise ValueError("a file without a header needs columns, the list of its column names")
         if len(set(self.columns)) < len(self.columns):
-            raise ValueError("columns has a name twice")
+            raise ValueError("columns lists a name twice")
         if self.decimal is not None and self.decimal == self.thousands:
             raise ValueError("decimal and thousands must differ")
         typed = [*self.text, *self.numbers, *self.dates]

@@ -2,46 +2,44 @@
 
 ``spec.task.entrypoint`` names a callable that takes a `Context` and returns the task.
 
-======================= ======================================================================================
-`Task`                  methods that every task has: ``samples``, ``initial_weights``, ``train``
-`Evaluates`             optional methods, to evaluate a model: ``eval_samples``, ``evaluate``
-`Finishes`              an optional method, to keep or use the final model: ``finish``
-`TracksAccepted`        an optional method, to commit files after an update has counted: ``accepted``
-`HasRoles`              an optional method, to name the tensors that are not trained: ``roles``
-`HasFingerprint`        an optional method, to check that workers agree on what is not sent: ``fingerprint``
-`TrainsPrivately`       an optional method, for differential privacy: ``private_batch_size``
-`HasPatients`           optional methods, to protect patients instead of records: ``patients``, ``eval_patients``
-`EvaluatesRecords`      an optional method, for metrics with differential privacy: ``evaluate_records``
-`PoolsData`             an optional method, for the pooled baseline of a simulation: ``pool``
-`PrivateSteps`          batches, clipping and noise for DP-SGD
-`client_method`         marks a further method that strategies may call
-`DeclinedError`         raised by such a method to refuse a request
-`Weights`               numpy arrays by name
-`Context`               argument of the entrypoint: index of the worker, number of workers, parameters, data, state
-`DatasetRules`          part of the context: the columns and thresholds that a site has set for its data
-`Work`                  argument of ``train``: epochs, seed, round, progress
-`Trained`               result of ``train``
-`Evaluated`             result of ``evaluate``
-`TorchTask`             a complete task from a PyTorch module, an optimizer, a loss and data
-`PrivateTorchTask`      the same with differential privacy
-`from_state`            for a training loop of your own: returns the tensors of a PyTorch module as arrays
-`to_state`              the inverse: copies arrays to the tensors of a module
-`Batches`               indices of the samples in each batch, in an order that depends on a seed
-`report_progress`       keeps a long training or evaluation from being restarted as stalled
-`Parameters`            reads ``spec.task.parameters`` with types and bounds
-`InvalidParameterError` raised for a parameter that the task does not accept
-`checked_by`            adds a check to run before anything starts, in ``fedcore validate`` and ``fedcore run``
-`parse_partition`       reads a `Partition` from a parameter: random, iid, dirichlet(ALPHA) or shards(K)
-`Partition`             partitions one dataset among the workers, for demos and experiments
-`partition_by_column`   partitions the rows of a table by a column, such as the hospital
-`evaluation_share`      divides a test set among the workers
-`read_table`            reads a CSV or Parquet file, or a folder of them, in the format that the site has declared
-`site_table`            returns the path of a worker's table
-`Schema`                the columns of all sites, as written by `fedcore stats`; encodes a table identically at every site
-`TaskSetupError`        raised if a model or dataset does not fit these classes and functions
-`TableError`            raised if a table is ambiguous, or does not fit its declared format
-`NotPrivateError`       raised if a model cannot be trained with differential privacy
-======================= ======================================================================================
+- `Task`: methods that every task has: ``samples``, ``initial_weights``, ``train``
+- `Evaluates`: optional methods, to evaluate a model: ``eval_samples``, ``evaluate``
+- `Finishes`: an optional method, to keep or use the final model: ``finish``
+- `TracksAccepted`: an optional method, to commit files after an update has counted: ``accepted``
+- `HasRoles`: an optional method, to name the tensors that are not trained: ``roles``
+- `HasFingerprint`: an optional method, to check that workers agree on what is not sent: ``fingerprint``
+- `TrainsPrivately`: an optional method, for differential privacy: ``private_batch_size``
+- `HasPatients`: optional methods, to protect patients instead of records: ``patients``, ``eval_patients``
+- `EvaluatesRecords`: an optional method, for metrics with differential privacy: ``evaluate_records``
+- `PoolsData`: an optional method, for the pooled baseline of a simulation: ``pool``
+- `PrivateSteps`: batches, clipping and noise for DP-SGD
+- `client_method`: marks a further method that strategies may call
+- `DeclinedError`: raised by such a method to refuse a request
+- `Weights`: numpy arrays by name
+- `Context`: argument of the entrypoint: index of the worker, number of workers, parameters, data, state
+- `DatasetRules`: part of the context: the columns and thresholds that a site has set for its data
+- `Work`: argument of ``train``: epochs, seed, round, progress
+- `Trained`: result of ``train``
+- `Evaluated`: result of ``evaluate``
+- `TorchTask`: a complete task from a PyTorch module, an optimizer, a loss and data
+- `PrivateTorchTask`: the same with differential privacy
+- `from_state`: for a training loop of your own: returns the tensors of a PyTorch module as arrays
+- `to_state`: the inverse: copies arrays to the tensors of a module
+- `Batches`: indices of the samples in each batch, in an order that depends on a seed
+- `report_progress`: keeps a long training or evaluation from being restarted as stalled
+- `Parameters`: reads ``spec.task.parameters`` with types and bounds
+- `InvalidParameterError`: raised for a parameter that the task does not accept
+- `checked_by`: adds a check to run before anything starts, in ``fedcore validate`` and ``fedcore run``
+- `parse_partition`: reads a `Partition` from a parameter: random, iid, dirichlet(ALPHA) or shards(K)
+- `Partition`: partitions one dataset among the workers, for demos and experiments
+- `partition_by_column`: partitions the rows of a table by a column, such as the hospital
+- `evaluation_share`: divides a test set among the workers
+- `read_table`: reads a CSV or Parquet file, or a folder of them, in the format that the site has declared
+- `site_table`: returns the path of a worker's table
+- `Schema`: the columns of all sites, as written by `fedcore stats`; encodes a table identically at every site
+- `TaskSetupError`: raised if a model or dataset does not fit these classes and functions
+- `TableError`: raised if a table is ambiguous, or does not fit its declared format
+- `NotPrivateError`: raised if a model cannot be trained with differential privacy
 """
 
 from __future__ import annotations

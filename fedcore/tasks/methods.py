@@ -63,5 +63,5 @@ def call_method(task: object, name: str, weights: Weights, work: Work, samples: 
     if not isinstance(result, Mapping):
         return cast("Trained", result)
     if samples is None:
-        raise TaskSetupError(f"{name}() must return Trained(arrays, samples), because samples() has returned None")
+        raise TaskSetupError(f"{name}() must return Trained(arrays, samples), because samples() returned None")
     return Trained(dict(result), samples)

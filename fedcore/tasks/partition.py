@@ -3,16 +3,14 @@
 Each worker computes its own partition from (index, replicas, seed). The random numbers come from `numpy.random.RandomState`, whose stream
 is the same in every version of numpy: the workers of a job may have different ones, and the stream of `default_rng` may change.
 
-==================== ====================================================================================================================
-``random``           Each worker samples its own subset. Subsets overlap, and have between 0.5 and 1.5 times the size of an equal split.
-``iid``              Disjoint random subsets of equal size.
-``dirichlet(ALPHA)`` Disjoint subsets with different class proportions, sampled from Dirichlet(ALPHA) for each class. A small ALPHA
-                     gives each worker few classes, a large one nearly iid data: Li, Diao, Chen and He, Federated Learning on Non-IID Data
-                     Silos, ICDE 2022, arXiv:2102.02079, section IV, distribution-based label imbalance.
-``shards(K)``        The samples are sorted by class and cut into K shards of equal size per worker, and each worker gets K shards at
-                     random. It then has about K classes: McMahan et al., Communication-Efficient Learning of Deep Networks from
-                     Decentralized Data, AISTATS 2017, arXiv:1602.05629, section 3, where K is 2.
-==================== ====================================================================================================================
+- ``random``: Each worker samples its own subset. Subsets overlap, and have between 0.5 and 1.5 times the size of an equal split.
+- ``iid``: Disjoint random subsets of equal size.
+- ``dirichlet(ALPHA)``: Disjoint subsets with different class proportions, sampled from Dirichlet(ALPHA) for each class. A small ALPHA
+  gives each worker few classes, a large one nearly iid data: Li, Diao, Chen and He, Federated Learning on Non-IID Data
+  Silos, ICDE 2022, arXiv:2102.02079, section IV, distribution-based label imbalance.
+- ``shards(K)``: The samples are sorted by class and cut into K shards of equal size per worker, and each worker gets K shards at
+  random. It then has about K classes: McMahan et al., Communication-Efficient Learning of Deep Networks from
+  Decentralized Data, AISTATS 2017, arXiv:1602.05629, section 3, where K is 2.
 
 `partition_by_column` follows a grouping that the data already has, such as the hospital or the author.
 """
@@ -28,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedcore._util.text import count
 from fedcore.tasks.errors import InvalidParameterError, TaskSetupError
 
 if TYPE_CHECKING:
@@ -77,7 +76,7 @@ class Partition:
             There are fewer samples than shards.
         """
         if self.shards * replicas > samples:
-            problem = f"{samples} samples cannot be cut into {self.shards} shards for each of {replicas} workers"
+            problem = f"{count(samples, 'sample')} cannot be cut into {count(self.shards, 'shard')} for each of {count(replicas, 'worker')}"
             raise InvalidParameterError("partition", f"shards({self.shards})", f"shards(K) with K up to {samples // replicas}", problem)
 
     def share(self, labels: NDArray[Any], *, samples: int, index: int, replicas: int, seed: int) -> Indices:
@@ -212,7 +211,7 @@ def partition_by_column(column: ArrayLike, replicas: int) -> list[Indices]:
         raise TaskSetupError("the column to partition by must contain only numbers or only strings", str(error)) from None
     if not 1 <= replicas <= len(groups):
         raise TaskSetupError(
-            f"cannot divide a column with {len(groups)} distinct values among {replicas} workers; use at most one worker per value"
+            f"cannot divide a column with {count(len(groups), 'distinct value')} among {replicas} workers; use at most one worker per value"
         )
     if replicas == len(groups):
         return [np.array(group, dtype=np.int64) for group in groups]

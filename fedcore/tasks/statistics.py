@@ -35,13 +35,13 @@ class Statistics:
     def __init__(self, context: Context) -> None:
         question, rules = read_question(context.parameters), context.dataset
         if rules is None:
-            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/statistics.md")
+            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/guides/statistics.md")
         _disclosure(context.parameters).enforce(rules)
         if context.data_dir is None:
             raise TaskSetupError("the worker has no data: set the dataset's path to a .csv or .parquet file, or to a folder of them")
         releases, table = ReleaseLog.of(rules), read_table(context.data_dir)
         if not set(rules.columns or question) & set(table.columns):
-            raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must have the column names")
+            raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must contain the column names")
         if (grouping := read_grouping(context.parameters)) is None:
             summary = summarize(table, rules.person, rules.min_count, question)
             release = Release.of(context.data_dir, table, rules, question, summary)

@@ -10,6 +10,7 @@ import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.task_runner import runner_class
@@ -112,7 +113,7 @@ class _SiteTrial:
         if not (known.eval_samples_unknown if offer.evaluate_only else known.samples_unknown):
             self._outcome.samples = samples = known.eval_samples if offer.evaluate_only else known.samples
             if samples < (needed := grant.min_samples("train")):
-                problem = f"The job would use {samples} records, but the rules of the dataset require at least {needed}."
+                problem = f"The job would use {count(samples, 'record')}, but the rules of the dataset require at least {needed}."
                 yield Finding(problem=problem, remedy="Check that the export is complete. If it is, decline the request.")
                 return
         if TaskKind.EVALUATE in known.tasks and not known.eval_samples_unknown and known.eval_samples < grant.dataset.min_count:
@@ -127,7 +128,7 @@ class _SiteTrial:
         report = runner.evaluate(TaskOrder(kind=TaskKind.EVALUATE, round=1), file)
         self._outcome.metrics = names = tuple({**report.metrics, **report.statistics})
         if self._offer.main_metric not in {None, *names} and self._offer.privacy is None:
-            self._warn(f"The job needs the metric {self._offer.main_metric}, but its code has not reported it.", "Tell the organizer.")
+            self._warn(f"The job needs the metric {self._offer.main_metric}, but its code did not report it.", "Tell the organizer.")
 
     def _check_releases(self) -> None:
         releases = ReleaseLog.of(self._rules).released()

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.aggregation.tensors.errors import InvalidResultError, WeightsFormatError
 from fedcore.aggregation.tensors.model_file import memory_reader
 from fedcore.aggregation.tensors.request import RequestFile
@@ -93,7 +94,7 @@ def _try_strategy(options: WorkerOptions, welcome: Welcome, initial_weights: str
     try:
         step = take_step(load_strategy(order.entrypoint, options.job_dir), order, file, data_dir=options.data_dir)
     except Exception as error:  # noqa: BLE001 - user code
-        sys.exit(f"error: the strategy has failed: {explain(error, order)}")
+        sys.exit(f"error: the strategy failed: {explain(error, order)}")
     if step.notes.done is None:
         request = RequestFile.read(step.version)
         train_briefly(runner, welcome, epochs, step.version if request is None else request.blank_reply(), request)
@@ -118,7 +119,7 @@ def train_briefly(runner: TaskRunner, welcome: Welcome, epochs: float, file: Wei
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
     did = f"trained one {unit}" if request is None or request.call.method == "train" else f"answered {request.call.method}()"
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
-    print(f"worker 0: {samples} samples; {did} in {time.monotonic() - began:.2f} s{loss}")
+    print(f"worker 0: {count(samples, 'sample')}; {did} in {time.monotonic() - began:.2f} s{loss}")
 
 
 def _check_initial(file: WeightsFile) -> None:

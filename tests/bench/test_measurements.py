@@ -1,4 +1,4 @@
-"""The figures that docs/measurements records, measured again: accuracy and spread, never seconds."""
+"""The figures that docs/explanation/experiments.md records, measured again: accuracy and spread, never seconds."""
 
 from __future__ import annotations
 

@@ -156,7 +156,7 @@ def test_a_profile_with_its_own_image_does_not_inherit_the_digest(render):
 
 
 def test_schema_code_and_page_name_the_same_settings_of_a_profile():
-    page = (CHART.parents[1] / "docs/profiles.md").read_text()
+    page = (CHART.parents[1] / "docs/guides/profiles.md").read_text()
     for name, model in (("profile", Profile), ("role", RoleProfile)):
         fields = {field.alias for field in model.model_fields.values()} - {"imagePullPolicy"}
         assert SCHEMA["definitions"][name]["properties"].keys() == fields
@@ -234,7 +234,7 @@ def resolved(schema):
 def test_values_schema_and_page_name_the_same():
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     assert values.keys() == SCHEMA["properties"].keys() - {"global"}
-    table = (CHART.parents[1] / "docs/install.md").read_text().partition("## Values")[2].partition("\n## ")[0]
+    table = (CHART.parents[1] / "docs/reference/chart.md").read_text().partition("## Values")[2].partition("\n## ")[0]
     named = [name for row in re.findall(r"^\| (`[^|]*) \|", table, re.MULTILINE) for name in re.findall(r"`([^`]+)`", row)]
     assert sorted(named) == sorted(leaves(values, SCHEMA))
 

@@ -1,4 +1,4 @@
-"""Who owns the CRD: releases that come, go and come back, and a CRD applied by hand. What docs/install.md says of it."""
+"""Who owns the CRD: releases that come, go and come back, and a CRD applied by hand. What docs/guides/install.md says of it."""
 
 import json
 

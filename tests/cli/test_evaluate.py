@@ -44,7 +44,7 @@ def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeyp
     (tmp_path / "model.safetensors").touch()
     monkeypatch.setattr("fedcore.cli.evaluation_project.find_run", lambda *_, **__: tmp_path)
     monkeypatch.setattr("fedcore.cli.evaluation_project.find_model", lambda *_, **__: tmp_path / "model.safetensors")
-    for named, warning in ("c,d", ""), ("b, c", "warning: b took part in the training"):
+    for named, warning in ("c,d", ""), ("b, c", "warning: b took part in training"):
         with evaluation_project("run", None, best=False, ships=True, sites=named):
             assert capsys.readouterr().err.partition(",")[0] == warning
 

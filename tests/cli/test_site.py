@@ -48,7 +48,7 @@ def site(tmp_path, monkeypatch):
 def test_a_policy_is_tried_against_a_job_file(site, tmp_path):
     code, said = site("check", "job.yaml")
     assert (code, said.splitlines()[0]) == (0, "study: waiting (nobody has approved it yet)")
-    assert "10 rounds, up to 1 epochs in each" in said
+    assert "10 rounds, up to 1 epoch in each" in said
     (tmp_path / "job.yaml").write_text(JOB.replace("rounds: 10", "rounds: 11"))
     code, said = site("check", "job.yaml")
     assert code == 1
@@ -149,7 +149,7 @@ def test_a_folder_with_two_keys_needs_a_name(site):
     site("init", "hospital-b")
     code, said = site("unit")
     assert code == 2
-    assert "has 2 files NAME.key" in said
+    assert "has 2 NAME.key files" in said
 
 
 TREES = {"target": "ill", "objective": "binary", "features": "age"}

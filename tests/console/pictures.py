@@ -1,4 +1,4 @@
-"""Draw the pictures of docs/console.md from the study of docs/sites.md, on made-up tables: ``make console-pictures``."""
+"""Draw the pictures of docs/guides/approve.md from the study of docs/guides/federation.md, on made-up tables: ``make console-pictures``."""
 
 import tempfile
 from pathlib import Path
@@ -17,8 +17,7 @@ def main():
                 tab.visit(study.consoles[site] + path)
             documented = rf".replaceAll('{study.table(site)}', '/data/heart.csv').replace(/localhost:\d+/g, 'fl.example.org:8470')"
             tab.run(f"document.body.innerHTML = document.body.innerHTML{documented}")
-            for width in 400, 1400:
-                tab.picture(REPOSITORY / f"docs/assets/console/{name}-{width}.png", width, "light")
+            tab.picture(REPOSITORY / f"docs/assets/console/{name}-1400.png", 1400, "light")
 
         study.complete("statistics", study.submit("statistics"))
         submitted = {kind: study.submit(kind) for kind in ("regression", "network")}

@@ -56,7 +56,7 @@ def test_a_validation_of_a_built_in_model_is_not_described_as_its_fit(site):
     roles = {"evaluate_only": True, "rounds": 0, "validation_sites": ["clinic", "north"]}
     site.ask(masked=False, cohort=None, methods=[], settings={}, algorithm="fedavg", metrics=["roc_auc"], **roles)
     text = site.read_request().text
-    assert all(said in text for said in ("Testing of a model", "only measures how well", "clinic, north", "decline instead"))
+    assert all(said in text for said in ("Testing a model", "only measures how well", "clinic, north", "decline instead"))
     assert not any(unsaid in text for unsaid in ("is fitted", "Totals can give away", "No other site"))
 
 
@@ -125,7 +125,7 @@ def test_changed_terms_are_explained_without_asking_for_the_fingerprint_again(si
         decisions.history[-1].at -= 3600
     site.ask(rounds=6)
     text = site.read_request().text
-    assert "Why you are asked again Its terms differ from those that were approved: rounds" in text
+    assert "Why you are being asked again Its terms differ from those that were approved: rounds" in text
     assert ("Approve this request" in text, "Fingerprint" in text) == (True, False)
 
 
@@ -203,7 +203,7 @@ def test_a_risky_release_needs_an_explicit_confirmation(site):
 
 def test_a_dataset_shows_its_jobs_and_its_budget(site):
     site.ask()
-    assert "No job so far" in site.get("datasets").text
+    assert "No jobs yet" in site.get("datasets").text
     site.approve()
     site.set_policy({"privacy": {"epsilon": 8, "delta": 1e-6, "unit": "record"}})
     assert re.search("0 spent, 8 left.*Used by Age and illness", site.get("datasets").text)
@@ -213,7 +213,7 @@ def test_a_dataset_shows_its_jobs_and_its_budget(site):
     spent = compute_epsilon([charge], 1e-6)
     assert f"{spent:.3g} spent, {8 - spent:.3g} left" in site.get("datasets").text
     (site.state_dir / "stays.ledger").write_text("damaged\n")
-    assert "unknown how much is left" in site.get("datasets").text
+    assert "remaining budget is unknown" in site.get("datasets").text
 
 
 def test_an_approval_can_be_withdrawn_after_the_end(site):

@@ -1,4 +1,4 @@
-"""Uploads in several requests, as docs/protocol.md describes them, against a real coordinator."""
+"""Uploads in several requests, as docs/reference/protocol.md describes them, against a real coordinator."""
 
 from __future__ import annotations
 

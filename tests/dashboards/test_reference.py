@@ -1,4 +1,4 @@
-"""docs/metrics.md is what the catalogues make of it."""
+"""docs/reference/metrics.md is what the catalogues make of it."""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ PANELS = {board["title"]: {panel["title"] for panel in board["panels"]} for boar
 
 @pytest.mark.parametrize("alert", ALERTS)
 def test_a_runbook_names_boards_and_panels_that_exist(alert):
-    _, *parts = re.split(r"[Bb]oard \[(FedCore / \w+)\]\(\.\./dashboards\.md#\w+\)", (RUNBOOKS / f"{alert}.md").read_text())
+    _, *parts = re.split(r"[Bb]oard \[(FedCore / \w+)\]\(\.\./reference/dashboards\.md#\w+\)", (RUNBOOKS / f"{alert}.md").read_text())
     assert parts
     for board, text in zip(parts[::2], parts[1::2], strict=True):
         named = re.findall(r"\*([^*]+)\*", text.partition("\n")[0]) if text.startswith(":") else []
@@ -117,7 +117,7 @@ def blocks(path, language):
     return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```$", path.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
-@pytest.mark.parametrize("path", [*sorted(RUNBOOKS.glob("*.md")), ROOT / "docs/monitoring.md"], ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [*sorted(RUNBOOKS.glob("*.md")), ROOT / "docs/guides/monitoring.md"], ids=lambda path: path.stem)
 def test_expressions_to_paste_ask_for_what_is_exported(path):
     pasted = blocks(path, "promql")
     assert pasted or path.stem == "README"
@@ -135,7 +135,7 @@ def test_the_scrape_file_for_one_machine_is_read_and_labels_its_targets():
 
 
 def test_routes_and_inhibitions_in_the_docs_name_alerts_that_exist():
-    alertmanager = next(block for block in blocks(ROOT / "docs/monitoring.md", "yaml") if "inhibit_rules" in block)
+    alertmanager = next(block for block in blocks(ROOT / "docs/guides/monitoring.md", "yaml") if "inhibit_rules" in block)
     named = set(re.findall(r"FedCore\w+", alertmanager))
     assert len(named) > 2
     assert named <= set(ALERTS)

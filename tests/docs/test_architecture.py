@@ -1,4 +1,4 @@
-"""The functions that docs/architecture.md names exist, and an update's way through the code stays short. test_links.py checks the files."""
+"""The functions that docs/development/architecture.md names exist, and an update's path through the code stays short."""
 
 import ast
 import re
@@ -6,14 +6,14 @@ from collections import Counter
 
 from tests.cluster.places import REPOSITORY
 
-PAGE = REPOSITORY / "docs/architecture.md"
+PAGE = REPOSITORY / "docs/development/architecture.md"
 MAX_FILES = 18
 
 
 def steps(text):
     """Files and functions of each row that names functions."""
     for line in text.splitlines():
-        found = re.fullmatch(r"\|.*\| \[[^]]+\]\(\.\./(\S+\.py)\) (`.+`) \|", line)
+        found = re.fullmatch(r"\|.*\| \[[^]]+\]\(\.\./\.\./(\S+\.py)\) (`.+`) \|", line)
         if found:
             yield found[1], re.findall(r"`([^`]+)`", found[2])
 

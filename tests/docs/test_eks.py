@@ -1,4 +1,4 @@
-"""docs/eks.md against what there is: files, make targets and their variables, the chart with the values it names, objects by name."""
+"""The files, make targets and variables, chart values and objects that docs/guides/eks.md names exist."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from fedcore_operator.api.settings import OperatorSettings
 from images.build import IMAGES, chart_values
 from tests.cluster.places import REPOSITORY
 
-PAGE = REPOSITORY / "docs/eks.md"
+PAGE = REPOSITORY / "docs/guides/eks.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 COMMANDS = [line.strip() for block in re.findall(r"```sh\n(.*?)```", TEXT, re.DOTALL) for line in block.splitlines() if line.strip()]
 INLINE = re.findall(r"`((?:make|helm|kubectl|fedcore|eksctl|aws) [^`]+)`", TEXT)

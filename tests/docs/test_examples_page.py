@@ -1,4 +1,4 @@
-"""The table of docs/examples.md names every template, with the number of its lines."""
+"""The table of docs/reference/templates.md names every template, with the number of its lines."""
 
 import re
 import runpy
@@ -8,7 +8,7 @@ import pytest
 from fedcore.cli.init import templates
 from tests.cluster.places import REPOSITORY
 
-PAGE = (REPOSITORY / "docs/examples.md").read_text(encoding="utf-8")
+PAGE = (REPOSITORY / "docs/reference/templates.md").read_text(encoding="utf-8")
 ROWS = {cells[0]: cells for cells in (re.split(r" *\| *", row) for row in re.findall(r"^\| (`.*) \|$", PAGE, re.MULTILINE))}
 
 

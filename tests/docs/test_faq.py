@@ -1,4 +1,4 @@
-"""The FAQ neither denies features that FedCore has, nor promises more privacy than it gives."""
+"""The README and the FAQ neither deny features that FedCore has, nor promise more privacy than it gives."""
 
 import re
 
@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.places import REPOSITORY
 
-LINES = (REPOSITORY / "docs/faq.md").read_text(encoding="utf-8").splitlines()
+LINES = (REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()
 
 
 @pytest.mark.parametrize("feature", ["client sampling", "sites that approve jobs", "compression of weights"])
@@ -15,7 +15,7 @@ def test_the_comparison_does_not_deny_a_feature(feature):
     assert row.split("|")[2].strip() != "no"
 
 
-@pytest.mark.parametrize("page", ["README.md", "SECURITY.md", "docs/faq.md"])
+@pytest.mark.parametrize("page", ["README.md", "SECURITY.md", "docs/explanation/faq.md"])
 def test_claims_about_privacy_come_with_their_limits(page):
     text = " ".join((REPOSITORY / page).read_text(encoding="utf-8").split())
     assert "must trust the organizer not to try" in text

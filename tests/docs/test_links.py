@@ -1,6 +1,7 @@
 """Links as a forge shows them: relative ones lead to a file of the checkout, anchors to a heading; others are well formed, as there is no
 network to try them with. The site has links of its own making: test_site.py."""
 
+import posixpath
 import re
 from urllib.parse import urlsplit
 
@@ -40,7 +41,9 @@ def test_links_to_elsewhere_are_well_formed():
     assert wrong == set()
 
 
-def test_the_readme_leads_to_every_part():
-    linked = {link.partition("#")[0] for link in PAGES["README.md"].links}
-    for name in ("quickstart", "your-model", "install", "concepts", "protocol", "crd", "run-directory", "kubectl-fedjob", "eks", "faq"):
-        assert f"docs/{name}.md" in linked
+def test_every_page_is_within_three_clicks_of_the_readme():
+    reached = {"README.md"}
+    for _ in range(3):
+        links = (posixpath.join(posixpath.dirname(path), urlsplit(link).path) for path in reached for link in PAGES[path].links)
+        reached |= set(map(posixpath.normpath, links)) & PAGES.keys()
+    assert {path for path in PAGES if path.startswith("docs/")} - reached == set()

@@ -1,4 +1,4 @@
-"""docs/run-directory.md describes every column, end reason and exit code."""
+"""docs/reference/run-directory.md describes every column, end reason and exit code."""
 
 import re
 
@@ -8,7 +8,7 @@ from fedcore.protocol.reasons import EXIT_CODE, Rejection
 from fedcore.reporting.tables import ROUND_COLUMNS, UPDATE_COLUMNS
 from tests.cluster.places import REPOSITORY
 
-TEXT = (REPOSITORY / "docs/run-directory.md").read_text(encoding="utf-8")
+TEXT = (REPOSITORY / "docs/reference/run-directory.md").read_text(encoding="utf-8")
 
 
 def rows(heading):

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from dataclasses import dataclass, field
 from html.parser import HTMLParser
+from importlib import import_module
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -14,6 +15,7 @@ import pytest
 from support.limits import HANG_SECONDS
 from support.programs import program
 from tests.cluster.places import REPOSITORY
+from tests.test_public_api import PUBLIC_MODULES
 
 pytestmark = pytest.mark.slow
 
@@ -83,6 +85,12 @@ def test_every_page_of_docs_is_in_the_site(site):
         assert (site / page).with_suffix(".html").exists(), page
 
 
+def test_the_api_reference_covers_every_public_name(site, built):
+    public = {f"{module}.{name}" for module in PUBLIC_MODULES for name in import_module(module).__all__}
+    assert "fedcore.tasks.TorchTask" in public
+    assert public - built[site / "reference/api.html"].anchors == set()
+
+
 def test_a_page_loads_nothing_from_elsewhere(site, built):
     assert {path.name: foreign(page.loads) for path, page in built.items() if foreign(page.loads)} == {}
     for sheet in site.rglob("*.css"):
@@ -118,7 +126,7 @@ def test_links_and_anchors_of_the_site_resolve(site, built):
 def test_the_search_works_from_the_disk_without_a_network(site, tmp_path):
     browser = program("chromium")
     flags = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}", "--host-resolver-rules=MAP * ~NOTFOUND"]
-    address = f"{Path(site, 'concepts.html').as_uri()}?q=lossGracePeriodSeconds"
+    address = f"{Path(site, 'explanation/concepts.html').as_uri()}?q=lossGracePeriodSeconds"
     command = [browser, *flags, "--virtual-time-budget=20000", "--dump-dom", address]
     shown = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS).stdout
     results = re.findall(r'<a href="([^"]+)" class="md-search-result__link"', shown)

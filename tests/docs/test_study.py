@@ -1,4 +1,4 @@
-"""Follow docs/sites.md word for word: three sites, TLS, secure aggregation, and approvals in Chromium.
+"""Follow docs/guides/federation.md word for word: three sites, TLS, secure aggregation, and approvals in Chromium.
 
 With ``HEART=FOLDER``, the sites are Cleveland, Hungary and Long Beach of the UCI heart disease data, as for ``python -m bench heart``.
 Switzerland then validates the models. With ``APPROVE_AFTER=SECONDS``, its steward keeps the first job waiting for that long.
@@ -65,7 +65,7 @@ def check_validation(study, kind):
     assert (own.value, own.samples) == (pytest.approx(summary["metrics"]["test_roc_auc"]), len(rows))
     assert own.ci_low < own.value < own.ci_high
     error = abs(own.value - roc_auc_score(rows.ill, rows.probability))
-    assert error <= 0.001  # what docs/evaluation.md states for fine bins
+    assert error <= 0.001  # what docs/reference/evaluation.md states for fine bins
     record_figure(f"{kind}: the AUC of {own.value:.4f} on {len(rows)} rows differs from the exported model's by", error * 1e6, "millionths")
 
 

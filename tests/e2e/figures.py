@@ -1,6 +1,6 @@
 """What tests on the cluster measured: lines of JSON in the file that ``FEDCORE_FIGURES`` names, and a table of them.
 
-``python -m tests.e2e.figures FILE`` prints the table for docs/measurements/cluster.md. A figure is recorded, never asserted.
+``python -m tests.e2e.figures FILE`` prints the table for docs/explanation/experiments.md. A figure is recorded, never asserted.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The sites of examples/heart-study, which set themselves up with the commands of docs/sites.md."""
+"""The sites of examples/heart-study, which set themselves up with the commands of docs/guides/federation.md."""
 
 import os
 import re

@@ -87,7 +87,7 @@ def sections(page, headings):
 
 
 def test_the_quick_start_on_a_cluster(typed, cluster):
-    said = typed(PAGES["docs/quickstart.md"].blocks)
+    said = typed(PAGES["docs/tutorials/quickstart.md"].blocks)
     assert "✔ Succeeded: 3 rounds" in said
     assert "Job minimal" in said
     assert "condition met" in said
@@ -97,7 +97,7 @@ def test_the_quick_start_on_a_cluster(typed, cluster):
 
 
 def test_the_page_about_installing(typed):
-    said = typed(PAGES["docs/install.md"].blocks)
+    said = typed(PAGES["docs/guides/install.md"].blocks)
     assert "Phase:" in said
     assert "Succeeded" in said
     assert "minimal" in said
@@ -105,7 +105,7 @@ def test_the_page_about_installing(typed):
 
 
 def test_the_operator_and_a_first_job_as_on_eks(typed, cluster):
-    said = typed(sections(PAGES["docs/eks.md"], EKS))
+    said = typed(sections(PAGES["docs/guides/eks.md"], EKS))
     assert "federatedjob.fedcore.dev/numpy condition met" in said
     assert "ok: profile gpu-spot in namespace training: its volume is writable" in said
     assert re.search(r"^numpy-coordinator-1 .* node-1 ", said, re.MULTILINE), "on demand"

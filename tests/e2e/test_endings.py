@@ -291,7 +291,7 @@ def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
         (["why", "god"], 2, 'job "god" not found in namespace'),
         (["logs", "good", "--attempt=7"], 2, "job good has no such pod; its pods are good-coordinator-1"),
         (["logs", "wrong"], 2, "job wrong has no pods"),
-        (["watch", "stuck", "--timeout=1s"], 124, "--timeout has passed; job stuck continues"),
+        (["watch", "stuck", "--timeout=1s"], 124, "--timeout expired; job stuck continues"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

@@ -249,7 +249,7 @@ def limited(apiserver, namespace, folder):
         (["watch", NAME, "--context=nowhere"], 2, 'context "nowhere" not found'),
         (["logs", NAME, "--kubeconfig=/nonexistent"], 2, "file /nonexistent not found"),
         (["logs", NAME], 2, "job mnist has no pods; `kubectl fedjob why mnist"),
-        (["watch", NAME, "--timeout=0s"], 124, "--timeout has passed; job mnist continues"),
+        (["watch", NAME, "--timeout=0s"], 124, "--timeout expired; job mnist continues"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

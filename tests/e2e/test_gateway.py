@@ -144,7 +144,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cl
             rows = csv.DictReader(execute("cat heart-regression-*/results/coefficients.csv").splitlines())
             assert {row["term"]: float(row["coefficient"]) for row in rows} == pytest.approx(study.fit_pooled(tables), rel=1e-6)
             assert "accuracy" in (report := execute("cat heart-network-*/results/report.html"))
-            assert "Alone against federated" not in report
+            assert "Training alone vs. federated training" not in report
             assert "alone" in execute("cat heart-network-*/report.json")
 
         fedjob("report", "heart-regression", "--model", f"--run-dir={tmp_path / 'fit'}")

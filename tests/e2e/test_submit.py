@@ -172,7 +172,9 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
         wait_until("the roles", lambda: may in job.kubectl("auth", "can-i", "--list", "--as=author"))
         return fedjob.ended(fedjob.start("submit", str(tmp_path / "mine"), f"--kubeconfig={tmp_path / 'kubeconfig'}"), code)[1]
 
-    assert "submit needs `create` of federatedjobs and configmaps" in submit_with(["edit", "view"], "federatedjobs.fedcore.dev/status", 4)
+    assert "submit needs permission to `create` federatedjobs and configmaps" in submit_with(
+        ["edit", "view"], "federatedjobs.fedcore.dev/status", 4
+    )
     assert "hostname: set by the operator" in submit_with(["submit"], "configmaps", 2)
     assert job.get("fj")["items"] == []
     wait_until("the deletion of the project", lambda: not shipped(job))

@@ -63,7 +63,7 @@ def test_a_metric_that_only_some_sites_report(tmp_path, mode, name):
     assert summary["metrics_partial"] == {name: [60, 80]}, "the site with one class counts in the pooled AUC"
     assert f"{name} covers only 60 of the 80 evaluated samples" in message
     assert f"{name} covers only 60 samples" in tables["Metrics"].note
-    assert "luck" not in message
+    assert "due to chance" not in message
     assert "noise" not in message
 
 
@@ -87,7 +87,7 @@ def test_noise_is_labeled_and_an_evaluator_knows_of_it_but_adds_none(tmp_path):
 def test_a_best_value_from_a_sample(tmp_path, sampling, holders):
     _, message, tables = run(tmp_path, sampling | {"evaluation.metric": "score", "evaluation.mode": "max"})
     for text in (message, tables["Metrics"].note):
-        assert f"value covers only {holders} and 40 of 80 samples, so it may be luck" in text
+        assert f"value covers only {holders} and 40 of 80 samples, so it may be due to chance" in text
 
 
 @pytest.mark.parametrize(("target", "is_missed"), [(1.5, False), (1.6, True)])

@@ -465,7 +465,7 @@ def test_a_job_ends_at_once_when_its_third_organisation_is_gone(bottle):
     sites = [{"name": name, "indexes": indexes} for name, indexes in (("a", "0-3"), ("b", "4-7"), ("c", "8"))]
     job = Masked(bottle, replicas=9, workers={"replicas": 9, "sites": sites})
     job.bottle.send(msg.GiveUpWorker(8, "it has no data", EndReason.NON_RETRYABLE_EXIT))
-    assert job.bottle.engine.end.message == "1 of 9 workers have failed for good, but secure aggregation needs them: it has no data"
+    assert job.bottle.engine.end.message == "1 of 9 workers have failed permanently, but secure aggregation needs them: it has no data"
 
 
 def test_each_step_names_the_member_that_it_is_waiting_for(bottle):

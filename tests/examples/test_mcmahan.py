@@ -1,4 +1,4 @@
-"""examples/mcmahan, whose results on the full dataset are in docs/sweeps.md."""
+"""examples/mcmahan, whose results on the full dataset are in docs/guides/sweeps.md."""
 
 import json
 import runpy

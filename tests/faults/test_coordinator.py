@@ -119,7 +119,7 @@ def test_a_coordinator_whose_budget_is_spent_fails_the_job(runs):
     done = runs.run({"spec.coordinator.maxRestarts": 1}, "--kill", "coordinator@2", "--kill", "coordinator@3")
     assert done.exit_code == 1, done.stderr
     assert (done.summary["phase"], done.summary["reason"], done.summary["coordinator_restarts"]) == ("Failed", "CoordinatorFailed", 1)
-    assert done.summary["message"] == "coordinator ended with exit code 137; 1 of 1 restarts are used up"
+    assert done.summary["message"] == "coordinator ended with exit code 137; 1 of 1 restart is used up"
     assert (done.events[-1]["event"], done.events[-1]["reason"]) == ("run_finished", "CoordinatorFailed")
     assert done.rounds[-1]["outcome"] in {"aborted", "full"}
     done.assert_nothing_counted_twice()

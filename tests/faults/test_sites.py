@@ -190,9 +190,9 @@ def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
         study.worker("bank", 1),
     )
     assert worker.wait(timeout=HANG_SECONDS) == 2
-    assert "1 epochs in one round, at most 0.5 are allowed" in worker.stderr.read()
+    assert "1 epoch in one round, at most 0.5 are allowed" in worker.stderr.read()
     assert [line["event"] for line in read_json_lines(tmp_path / "audit.jsonl")[-2:]] == ["refused", "left"]
-    assert "epochs" not in study.coordinator.events("worker_left")[0]["reason"]
+    assert "epoch" not in study.coordinator.events("worker_left")[0]["reason"]
 
 
 @pytest.mark.slow
@@ -461,7 +461,7 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(st
     study.site("hospital")
     until(lambda: study.offered("hospital")["state"] == "waiting")
     assert "its worker has refused" in study.offered("hospital")["why"]
-    assert "1 epochs in one round, at most 0.5 are allowed" in audit(tmp_path, "refused")[-1]["problem"]
+    assert "1 epoch in one round, at most 0.5 are allowed" in audit(tmp_path, "refused")[-1]["problem"]
     assert not [line for line in audit(tmp_path, "sent") if line.get("round")]
 
 

@@ -28,7 +28,7 @@ def test_three_of_eight_gone_for_good_end_the_job_within_the_round(runs):
     done = runs.run({**EIGHT, "spec.workers.maxRestartsPerWorker": 0}, *kills(4, 1, 3, 6))
     assert done.exit_code == 3, done.stderr
     assert (done.summary["phase"], done.summary["reason"], done.summary["exit_code"]) == ("Failed", "QuorumUnreachable", 3)
-    assert done.summary["message"].startswith("3 of 8 workers have failed for good, but 6 are required")
+    assert done.summary["message"].startswith("3 of 8 workers have failed permanently, but 6 are required")
     assert (done.summary["rounds_completed"], done.summary["rounds_target"], done.summary["worker_restarts"]) == (3, 5, 0)
     last = done.events[-1]
     assert (last["event"], last["reason"], last["exit_code"]) == ("run_finished", "QuorumUnreachable", 3)

@@ -101,7 +101,7 @@ def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     assert after.spec_sha256 != before.spec_sha256
     assert after.suspended == ("c",)
     said = fedcore("hub", "serve", "a/a.reply", "b/b.reply", "c/c.reply", code=2)
-    assert all(words in said for words in ("ignoring a/a.reply", "ignoring c/c.reply", "is running already"))
+    assert all(words in said for words in ("ignoring a/a.reply", "ignoring c/c.reply", "is already running"))
 
 
 def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):

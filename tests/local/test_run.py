@@ -200,7 +200,7 @@ def test_an_invalid_job_names_all_its_problems(runs):
 def test_a_fault_that_can_never_happen_is_refused(runs):
     refused = runs.run("--kill", "worker-7@2")
     assert refused.exit_code == 2
-    assert "there are 3 workers" in refused.stderr
+    assert "the job has 3 workers" in refused.stderr
 
 
 @pytest.mark.slow

@@ -74,8 +74,8 @@ def test_all_rows_of_a_person_are_on_one_side(context):
         ({"categories": {"dose": [1, 1.0]}}, "distinct"),
         ({"classes": [1, 2]}, 'column "ill"'),
         ({"classes": None}, "give the classes of ill"),
-        ({"numbers": {"age": (61, 17)}}, "other layers, columns, categories or scales"),
-        ({"hidden": [8, 5]}, "other layers, columns, categories or scales"),
+        ({"numbers": {"age": (61, 17)}}, "different layers, columns, categories or scales"),
+        ({"hidden": [8, 5]}, "different layers, columns, categories or scales"),
     ],
 )
 def test_what_does_not_fit_is_refused(context, changes, text):

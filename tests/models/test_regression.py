@@ -216,7 +216,7 @@ def test_a_table_that_changes_during_the_fit_is_an_error(rows):
     parameters = {"model": "logistic", "formula": "sick ~ x"}
     tasks = [site(part, parameters) for _, part in rows.groupby("site")]
     tasks[0].derivatives = site(rows[rows.site == 0].assign(x=lambda own: own.x + 1), parameters).derivatives
-    with pytest.raises(StrategyError, match="tables have changed during the fit"):
+    with pytest.raises(StrategyError, match="tables changed during the fit"):
         run_in_process(strategy, tasks, task_parameters=parameters)
 
 
@@ -232,7 +232,7 @@ FIRST = Work(1, 0, 1, config={"part": "fit", "known": [], "salt": 0})
         ("linear", "level ~ I(number < 30) * I(number < 32)", "a category of .*:.* fewer than 3 people"),
         ("linear", "level ~ I(x * (number < 2))", "differs from its most common value in fewer than 3 people"),
         ("logistic", "number < 2 ~ x", "differs from its most common value in fewer than 3 people"),
-        ("cox", "Surv(days, number < 2) ~ x", "events of fewer than 3 people"),
+        ("cox", "Surv(days, number < 2) ~ x", "events occurred in fewer than 3 people"),
         ("cox", "Surv(days, died) ~ x + strata(rare)", "a stratum has fewer than 3 people"),
         ("linear", "level ~ weight", "no column weight"),
         ("linear", "level ~ I(log(x) > 0)", "undefined in some rows"),
@@ -289,7 +289,7 @@ def test_a_site_sends_no_survival_counts_unless_the_parameters_have_curves(rows)
         ("y ~ log(center(x))", "would differ between the sites"),
         ("y ~ x:offset(z)", r"offset\(\) cannot be used"),
         ("y ~ x + C(x)", "used in two ways"),
-        ("y ~ x + strata(z)", "only the model cox"),
+        ("y ~ x + strata(z)", "only a cox model"),
         ("Surv(t, y) ~ x", "cannot have Surv"),
         ("y ~ 0", "no terms"),
         ("y ~ a * (-b)", "expected a column"),

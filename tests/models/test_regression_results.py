@@ -212,7 +212,7 @@ def test_a_table_that_does_not_fit_the_model_is_refused():
         with pytest.raises(TaskRefusedError, match=message) as refusal:
             evaluate(run.weights, wrong, **LOGISTIC)
         assert "eyes" not in refusal.value.message
-    with pytest.raises(TaskRefusedError, match='no row has a text that sex == "m" names'):
+    with pytest.raises(TaskRefusedError, match='no row has a text value that sex == "m" names'):
         evaluate(run.weights, recode("sex", "m", "male").filter(AT_FIRST), **LOGISTIC)
     is_known = table["ward"] != "eyes"
     assert np.isfinite(predictions(run, table, allow_unknown=True)).tolist() == is_known.to_list()

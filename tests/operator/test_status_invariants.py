@@ -62,7 +62,7 @@ class Run:
 
 def with_quorum_message(status):
     quorum = next(one for one in status["conditions"] if one["type"] == "QuorumMet")
-    quorum["message"] = "0 of 1 workers are ready, 1 are required"
+    quorum["message"] = "0 of 1 worker is ready, 1 is required"
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_the_first_round_is_shown_at_once_and_counts_a_worker_whose_probe_is_lat
     run = Run().poll(round=2, registered=1)
     status = run.cluster.status
     assert (status.phase, status.progress.display, status.progress.missing, status.workers.ready) == ("Running", "2/5", (), 0)
-    assert "is running: 1 of 1 workers are ready" in run.why()
+    assert "is running: 1 of 1 worker is ready" in run.why()
 
 
 def test_a_quorum_is_regained_only_when_the_workers_are_back():
@@ -127,7 +127,7 @@ def test_a_quorum_is_regained_only_when_the_workers_are_back():
     assert (run.cluster.status.phase, run.reasons) == ("Degraded", ["Started", "BelowQuorum"])
     run.poll(round=1, registered=1)
     assert run.reasons[2:] == ["QuorumRegained"]
-    assert condition(run.cluster.status, "QuorumMet").message.startswith("1 of 1 workers are ready")
+    assert condition(run.cluster.status, "QuorumMet").message.startswith("1 of 1 worker is ready")
 
 
 def test_why_notices_that_no_operator_runs():

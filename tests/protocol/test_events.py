@@ -51,7 +51,7 @@ def test_what_is_not_known_is_left_out_or_null():
 
 def test_the_reference_page_is_up_to_date():
     page = runpy.run_path(str(ROOT / "docs" / "site" / "events_page.py"))["page"]()
-    assert (ROOT / "docs" / "events.md").read_text("utf-8") == page, "run `make events`"
+    assert (ROOT / "docs/reference/events.md").read_text("utf-8") == page, "run `make events`"
 
 
 class Interrupting(datetime):

@@ -1,4 +1,4 @@
-"""Runs the heart study with a hub and four real sites, and writes its report for docs/study-report.md: ``make study-report HEART=FOLDER``.
+"""Runs the heart study with a hub and four real sites, for docs/guides/study-report.md: ``make study-report HEART=FOLDER``.
 
 Three hospitals describe their patients and fit two models, and the fourth validates them. ``FOLDER`` has the UCI heart disease data.
 """

@@ -1,4 +1,4 @@
-"""Draws the pictures of docs/reports.md and docs/live-page.md from a real run: ``make report-pictures``.
+"""Draws the pictures of docs/guides/reports.md from a real run: ``make report-pictures``.
 
 ``python -m tests.reporting.pictures live-page|report JOB [OPTION...]`` takes any job, with options of ``fedcore run``.
 """

@@ -43,7 +43,7 @@ def test_a_worker_that_could_not_finish_is_an_incident(two_rounds):
 
 def test_a_change_of_code_is_an_incident(two_rounds):
     two_rounds.insert(-1, make_event("code_changed", 4, round=3, code="image=b", previous="image=a"))
-    assert told(two_rounds).incidents[-1].text == "the run has used other code since round 3 (image=b)"
+    assert told(two_rounds).incidents[-1].text == "the run has used different code since round 3 (image=b)"
 
 
 def test_a_round_that_is_opened_anew_collects_anew_and_its_outage_is_known(resumed):

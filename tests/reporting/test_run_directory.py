@@ -9,6 +9,7 @@ import pytest
 
 from fedcore.protocol import run_files
 from fedcore.reporting import run_directory as rundir
+from fedcore.reporting.summary import summarize
 from support.checkpoints import write_checkpoint
 from support.events import event_line
 
@@ -139,3 +140,24 @@ def test_publish_newest_version_takes_the_last_complete_pair(tmp_path):
 def test_publish_newest_version_without_any_leaves_nothing(tmp_path):
     rundir.publish_newest_version(tmp_path)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds):
+    write_events(tmp_path / run_files.EVENTS, two_rounds)
+    rundir.reopen_run(tmp_path)
+    events = list(rundir.read_events(tmp_path / run_files.EVENTS))
+    assert summarize(events, run_dir=tmp_path, job="job")["bytes"] == {"sent": 1610, "received": 2020}
+    end = two_rounds[-1].model_copy(update={"resume": 1, "bytes_sent": 0, "bytes_received": 0})
+    write_events(tmp_path / run_files.EVENTS, [*events, end])
+    rundir.rebuild_tables(tmp_path)
+    assert read(tmp_path)[0] == ROUNDS_CSV
+
+
+@pytest.mark.parametrize("crashes", [0, 2])
+def test_starting_processes_to_continue_a_run_is_not_a_restart(tmp_path, two_rounds, crashes):
+    write_events(tmp_path / run_files.EVENTS, two_rounds)
+    rundir.reopen_run(tmp_path)
+    first = next(event for event in two_rounds if event.event == "worker_registered")
+    events = [*rundir.read_events(tmp_path / run_files.EVENTS), first.model_copy(update={"resume": 1, "attempt": 9})]
+    summary = summarize(events, run_dir=tmp_path, job="job", worker_restarts=1 + crashes, coordinator_restarts=1 + crashes)
+    assert (summary["worker_restarts"], summary["coordinator_restarts"]) == (crashes, crashes)

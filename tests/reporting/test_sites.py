@@ -21,13 +21,15 @@ def by_title(*arguments):
 def test_the_gain_is_positive_if_federated_is_better_in_the_direction_of_the_metric():
     events = [result("alone", "a", error=0.5), result("federated", "a", error=0.25), result("alone", "b", error=0.125)]
     events += [result("federated", "b", error=0.9), result("federated", "b", error=0.25)]  # repeated after a restart
-    assert by_title(events, "error", "min")["Alone against federated"] == [
+    assert by_title(events, "error", "min")["Training alone vs. federated training"] == [
         ("site", "alone", "federated", "gain"),
         ("a", "0.500", "0.250", "+0.250"),
         ("b", "0.125", "0.250", "-0.125"),
     ]
-    assert by_title(events, "test_error", "max")["Alone against federated"][1][-1] == "-0.250"
-    assert by_title(events, None, None)["Alone against federated"][0] == ("site", "alone", "federated"), "the direction is unknown"
+    assert by_title(events, "test_error", "max")["Training alone vs. federated training"][1][-1] == "-0.250"
+    assert by_title(events, None, None)["Training alone vs. federated training"][0] == ("site", "alone", "federated"), (
+        "the direction is unknown"
+    )
 
 
 def test_few_samples_and_undefined_metrics_are_suppressed_and_zero_is_zero():
@@ -40,7 +42,7 @@ def test_few_samples_and_undefined_metrics_are_suppressed_and_zero_is_zero():
         ("site-10", "suppressed", "suppressed", "suppressed"),
         ("external", "50", "0.500", "suppressed"),
     ]
-    assert tables["Alone against federated"][1:] == [(site, *["suppressed"] * 3) for site in ("site-9", "site-10")]
+    assert tables["Training alone vs. federated training"][1:] == [(site, *["suppressed"] * 3) for site in ("site-9", "site-10")]
 
 
 def test_a_simulation_has_the_pooled_model_and_every_model_on_every_site():
@@ -48,7 +50,7 @@ def test_a_simulation_has_the_pooled_model_and_every_model_on_every_site():
     events = [result("alone", site, trained_on=trainer, dice=value) for (trainer, site), value in values.items()]
     events += [result(model, site, dice=value) for model, value in (("federated", 0.85), ("pooled", 0.875)) for site in ("a", "b", None)]
     tables = by_title(events, None, None)
-    assert tables["Alone against federated"][-1] == ("mean of sites", "0.800", "0.850", "0.875", "+0.050")
+    assert tables["Training alone vs. federated training"][-1] == ("mean of sites", "0.800", "0.850", "0.875", "+0.050")
     assert tables["Every model on every site"] == [
         ("model", "a", "b", "all sites"),
         ("a alone", "0.700", "0.500", "0.600"),
@@ -70,13 +72,13 @@ def test_the_mean_compares_each_site_with_itself_and_all_models_on_the_same_site
     events = [result("alone", None, 95, trained_on="a", dice=0.1), result("alone", "c"), result("federated", "c", dice=0.0)]
     for site, (samples, alone, federated) in values.items():
         events += [result("alone", site, samples, dice=alone), result("federated", site, samples, dice=federated)]
-    assert by_title(events, "dice", "max")["Alone against federated"][-1] == ("mean of sites", "0.600", "0.750", "+0.150")
+    assert by_title(events, "dice", "max")["Training alone vs. federated training"][-1] == ("mean of sites", "0.600", "0.750", "+0.150")
 
 
 def test_a_single_site_is_compared_by_every_metric():
     events = [result("alone", "a", f1=0.5, loss=1.0), result("federated", "a", f1=0.75, loss=0.5)]
     rows = [("metric", "alone", "federated", "gain"), ("f1", "0.500", "0.750", "+0.250"), ("loss", "1.000", "0.500", "+0.500")]
-    assert by_title(events, "f1", "max") == {"Alone against federated": rows}
+    assert by_title(events, "f1", "max") == {"Training alone vs. federated training": rows}
     assert comparison_tables([], "f1", "max") == []
 
 

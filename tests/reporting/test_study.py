@@ -80,7 +80,7 @@ def test_the_checklist_has_every_item_and_leaves_those_without_evidence_to_the_a
 def test_the_docs_list_the_items_of_their_example():
     docs = Path(__file__).parents[2] / "docs"
     example = html.unescape((docs / "assets/reports/heart-study.html").read_text()).partition("Items that this report fills in")[2]
-    listed = re.findall(r"^\| (\d.*?) \| (.*?) \|", (docs / "study-report.md").read_text(), re.MULTILINE)
+    listed = re.findall(r"^\| (\d.*?) \| (.*?) \|", (docs / "guides/study-report.md").read_text(), re.MULTILINE)
     assert listed == re.findall("<tr><td>(.*?)</td><td>(.*?)</td>", example)
     assert set(listed) == set(checklist([])[0].rows)
 
@@ -109,5 +109,5 @@ def test_a_cox_model_and_its_validation(tmp_path):
     text = report(tmp_path, tmp_path / "validation", tmp_path / "fit")
     for expected in "stratified by site, with Efron's", "hazard ratio (95% CI)", "final model of cox was applied", "do not show whether":
         assert expected in text
-    assert "Only each site's own log has their number" in text
+    assert "Their number is recorded only in each site's own log" in text
     assert "not from any job in this report" in report(tmp_path, tmp_path / "validation")

@@ -408,14 +408,14 @@ def test_other_clients_train_in_turn_and_the_report_says_why(simulate, reason):
 
 HIDDEN = {
     "mixup": ("changes the loss", {"each": lambda _: mixup({"weight": 1.0}), "data": OwnGenerator}),
-    "mixup with a global variable": ("another loss or gradient", {"each": lambda _: mixup(), "data": OwnGenerator}),
+    "mixup with a global variable": ("a different loss or gradient", {"each": lambda _: mixup(), "data": OwnGenerator}),
     "an annealed loss": ("changes the loss", {"each": lambda _: annealed()}),
     "mixup except for the witness": (
         "changes the loss",
         {"each": lambda context: mixup({"weight": 1.0}) | ({"collate_fn": torch.utils.data.default_collate} if context.index == 2 else {})},
     ),
     "scheduled dropout": ("changes the loss", {"each": scheduled_dropout}),
-    "isinstance": ("another loss or gradient", {"forward": penalized, "loss": lambda loss, penalty: loss + 0.1 * penalty}),
+    "isinstance": ("a different loss or gradient", {"forward": penalized, "loss": lambda loss, penalty: loss + 0.1 * penalty}),
     "a rate in an attribute": (
         "optimizers differ",
         {"each": lambda context: {"optimizer": partial(lambda own, given: SGD(given, lr=own.value), Settings(context.index / 50))}},

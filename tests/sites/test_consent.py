@@ -136,7 +136,7 @@ def test_one_approval_covers_the_release_but_its_risk_needs_an_explicit_yes(site
     regression_task(context)
     table.write_text(f"{table.read_text()}999,55,usual,1,0.5\n")
     site.offer(regression())
-    assert (site.approve().why, site.started) == ("its trial has found that it could reveal individuals", [])
+    assert (site.approve().why, site.started) == ("its trial found that it could reveal individuals", [])
     assert all(report == site.reports[0] for report in site.reports)
     with pytest.raises(ValueError, match="accept that risk explicitly"):
         site.approve()

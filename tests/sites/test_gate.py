@@ -59,7 +59,7 @@ def test_a_new_run_does_not_renew_an_approval(lead, terms):
     lead.welcome["run_id"] = "another"
     assert len(lead.ask(lead.order("train", 1, 1, method="count"))) == 1
     assert (lead.ask(lead.order("train", 1, 2, method="count")), lead.status.cause) == ([], PublicCause.ROLLBACK)
-    assert refusal(lead, lead.order("train", 2, 2, method="count")) == "another call of count(), at most 1 are allowed"
+    assert refusal(lead, lead.order("train", 2, 2, method="count")) == "another call of count(), at most 1 is allowed"
 
 
 @pytest.mark.parametrize("has_policy", [True, False])

@@ -106,7 +106,7 @@ def test_joining_and_admitting_again_change_nothing(replies):
     fedcore(*JOIN, "a", folder="a")
     fedcore(*ADMIT, *replies)
     assert files() == before
-    assert "has a hub already" in refused(*INIT)
+    assert "already contains a hub" in refused(*INIT)
     assert "is not from other" in refused(*INIT, "--hub-dir", "other")
 
 
@@ -128,7 +128,7 @@ def test_bad_invitations_are_refused(replies):
     file = Path("federation.invitation")
     text = file.read_text()
     assert "is for a, b, c, not for d" in refused(*JOIN, "d", folder="d")
-    assert "a.key is here already" in refused(*JOIN, "b", folder="a")
+    assert "a.key is already here" in refused(*JOIN, "b", folder="a")
     assert "is not a FedCore invitation" in refused("site", "join", replies[0], "a")
     assert "is not a FedCore invitation" in refused("site", "join", "a/site.yaml", "a")
     for damaged in (text[:500], text.replace("8470", "8471")):
@@ -170,7 +170,7 @@ def test_bad_replies_are_refused(replies):
         ([*INIT, "--sites", ""], "at least one site"),
         ([*INIT, "--sites", "St. Elsewhere"], "invalid site name"),
         ([*INIT, "--sites", "a,b,a"], 'the name "a"'),
-        ([*INIT, "--hub-dir", "notes"], "is not the directory of a hub"),
+        ([*INIT, "--hub-dir", "notes"], "is not a hub directory"),
         (["hub", "serve"], "run fedcore hub init first"),
     ],
 )

@@ -188,7 +188,7 @@ def test_workers_demand_the_partners_and_the_smallest_sum_that_were_approved():
     ("rule", "offer", "why"),
     [
         ({"minimumCohort": 5}, secure_offer(), "a sum may have only 4 organizations, at least 5 are required"),
-        ({"limits": {"epochs": 5, "minEpochs": 2, "rounds": 20}}, secure_offer(), "1 epochs in one round, at least 2 are required"),
+        ({"limits": {"epochs": 5, "minEpochs": 2, "rounds": 20}}, secure_offer(), "1 epoch in one round, at least 2 are required"),
         ({"members": "all"}, OFFER, "it would not use secure aggregation"),
         ({}, OFFER.model_copy(update={"masked": True}), "its hub does not name the other sites"),
     ],

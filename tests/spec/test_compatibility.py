@@ -52,7 +52,7 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
         *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"maxChange": 3.0}, {"exactBytes": 0})),
-        ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "is a server optimizer already"),
+        ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "is already a server optimizer"),
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
         ({**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}}, "client cannot be used with secure aggregation"),
@@ -92,4 +92,4 @@ def test_each_declared_option_is_on_the_page():
 
 
 def test_the_page_is_up_to_date():
-    assert (Path(__file__).parents[2] / "docs/compatibility.md").read_text() == reference_page(), "run make crd"
+    assert (Path(__file__).parents[2] / "docs/reference/compatibility.md").read_text() == reference_page(), "run make crd"

@@ -38,7 +38,7 @@ def test_a_committed_crd_is_what_the_models_say(plural):
 
 
 def test_the_committed_reference_is_what_the_models_say():
-    assert (ROOT / "docs" / "crd.md").read_text() == reference(), "run `make crd`"
+    assert (ROOT / "docs/reference/job.md").read_text() == reference(), "run `make crd`"
 
 
 def test_exclusive_bounds_reach_the_api_server_and_the_reference():

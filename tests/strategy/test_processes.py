@@ -105,7 +105,7 @@ def test_a_process_that_dies_is_replaced_once(monkeypatch):
     monkeypatch.setenv("FEDCORE_JOB_DIR", str(ROOT))
     process = StrategyProcess(order("Exits").entrypoint, None)
     try:
-        with pytest.raises(StrategyFailedError, match="has died twice"):
+        with pytest.raises(StrategyFailedError, match="process died twice"):
             process.call(order("Exits"), [])
     finally:
         process.close()

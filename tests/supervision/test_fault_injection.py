@@ -41,9 +41,9 @@ def test_parse_slow_says_what_is_allowed(text):
 def test_problems_name_what_can_never_happen():
     found = problems([parse_kill("worker-4@1"), parse_kill("coordinator@9"), parse_kill("worker-1@3")], [Slow(5, 2)], replicas=4, rounds=3)
     assert found == [
-        "--kill worker-4@1: there are 4 workers, worker-0 to worker-3",
+        "--kill worker-4@1: the job has 4 workers, worker-0 to worker-3",
         "--kill coordinator@9: the job has 3 rounds",
-        "--slow worker-5: there are 4 workers, worker-0 to worker-3",
+        "--slow worker-5: the job has 4 workers, worker-0 to worker-3",
     ]
 
 

@@ -44,7 +44,7 @@ def a_job_runs_exactly_while_it_has_a_quorum(status):
 
 def a_quorum_is_not_claimed_with_too_few_workers(status):
     quorum = condition(status, "QuorumMet")
-    counts = quorum and re.search(r"(\d+) of \d+ workers are ready, (\d+) are required", quorum.message)
+    counts = quorum and re.search(r"(\d+) of \d+ (?:worker is|workers are) ready, (\d+) (?:is|are) required", quorum.message)
     return not counts or quorum.status != "True" or int(counts[1]) >= int(counts[2])
 
 

@@ -34,5 +34,5 @@ class Watched:
 
 
 def target(port: int) -> dict:
-    """Return an entry of ``static_configs``, labelled as docs/monitoring.md says."""
+    """Return an entry of ``static_configs``, labelled as docs/guides/monitoring.md says."""
     return {"targets": [f"127.0.0.1:{port}"], "labels": {"namespace": NAMESPACE}}

@@ -1,4 +1,4 @@
-"""What proxies make of an upload that ends before its time: the table of docs/proxies.md."""
+"""What proxies make of an upload that ends before its time: the table of docs/guides/proxies.md."""
 
 from __future__ import annotations
 
@@ -128,6 +128,6 @@ def test_what_the_coordinator_gets(proxied, name, monkeypatch):
 
 
 def test_the_page_has_the_table():
-    text = next(page.text for page in pages() if page.path == "docs/proxies.md")
+    text = next(page.text for page in pages() if page.path == "docs/guides/proxies.md")
     for name, cells in TABLE.items():
         assert f"| {' | '.join([name, *cells])} |" in text

@@ -1,4 +1,4 @@
-"""Workers whose requests pass real proxies: those of docs/proxies.md, and some that are in the way."""
+"""Workers whose requests pass real proxies: those of docs/guides/proxies.md, and some that are in the way."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.proxies import FRONT, forwarding, running, signing_anew
 from tests.docs.pages import pages
 
 COORDINATOR = "coordinator.example.org"
-SNIPPETS = {block.title: block.text for page in pages() if page.path == "docs/proxies.md" for block in page.blocks}
+SNIPPETS = {block.title: block.text for page in pages() if page.path == "docs/guides/proxies.md" for block in page.blocks}
 FRONTS = {
     "nginx": ("nginx.conf", "listen 443", "listen 127.0.0.1:{port}"),
     "haproxy": ("haproxy.cfg", "bind :443", "bind 127.0.0.1:{port}"),

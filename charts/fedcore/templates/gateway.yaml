@@ -1,7 +1,7 @@
 {{- if .Values.gateway.enabled }}
 {{- $name := printf "%s-gateway" (include "fedcore.name" .) }}
 {{- $_ := required "gateway.host: set the name that sites use, such as fl.example.org" .Values.gateway.host }}
-# The one address for the sites of all jobs (docs/gateway.md): HAProxy, and the hub, which tells sites of their jobs.
+# The one address for the sites of all jobs (docs/guides/gateway.md): HAProxy, and the hub, which tells sites of their jobs.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-# An EKS Auto Mode cluster for FedCore; see docs/eks.md. Its built-in node pool general-purpose has the on-demand nodes.
+# An EKS Auto Mode cluster for FedCore; see docs/guides/eks.md. Its built-in node pool general-purpose has the on-demand nodes.
 apiVersion: eksctl.io/v1alpha5
 kind: ClusterConfig
 metadata:

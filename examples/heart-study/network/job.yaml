@@ -1,4 +1,4 @@
-# A small neural network, whose code each site reviews. See docs/sites.md.
+# A small neural network, whose code each site reviews. See docs/guides/federation.md.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

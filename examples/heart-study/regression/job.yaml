@@ -1,4 +1,4 @@
-# A logistic regression over all sites' rows. See docs/sites.md.
+# A logistic regression over all sites' rows. See docs/guides/federation.md.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

@@ -1,4 +1,4 @@
-# Pooled statistics of all sites' tables. See docs/sites.md.
+# Pooled statistics of all sites' tables. See docs/guides/federation.md.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

@@ -1,4 +1,4 @@
-# Table 1: the patients with and without heart disease. See docs/statistics.md.
+# Table 1: the patients with and without heart disease. See docs/guides/statistics.md.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata:

@@ -47,7 +47,7 @@ def project_files(folder: Path) -> list[Path]:
     files, inside = list(walk_project(folder)), folder.resolve()
     for path in files:
         if not path.resolve().is_relative_to(inside):
-            raise ValueError(f"{path} is a link to {path.resolve()}, outside the project; copy it, or name it in {IGNORE_FILES[1]}")
+            raise ValueError(f"{path} is a link to {path.resolve()}, outside the project; copy it, or list it in {IGNORE_FILES[1]}")
     return sorted(files)
 
 

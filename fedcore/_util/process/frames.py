@@ -47,7 +47,7 @@ def receive_frame(connection: socket.socket, spare: Sequence[bytearray] = ()) ->
         if not isinstance(head, dict) or not all(isinstance(size, int) and 0 <= size <= _MAX_FILE_BYTES for size in sizes):
             raise TypeError  # noqa: TRY301 - one message for all cases
     except (ValueError, TypeError):
-        raise ConnectionError("the peer has sent a malformed message") from None
+        raise ConnectionError("the peer sent a malformed message") from None
     return head, [_receive(connection, size, *spare[position : position + 1]) for position, size in enumerate(sizes)]
 
 
@@ -57,7 +57,7 @@ def _receive(connection: socket.socket, size: int, spare: bytearray | None = Non
         received = 0
         while received < size:
             if not (count := connection.recv_into(view[received:], 0, socket.MSG_WAITALL)):
-                raise ConnectionResetError("the peer has closed the connection")
+                raise ConnectionResetError("the peer closed the connection")
             received += count
     return buffer
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
+from fedcore._util.text import count
 from fedcore.aggregation.tensors.dtypes import NO_EXPONENT, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, UnsupportedTensorError
 from fedcore.aggregation.tensors.roles import TensorRole
@@ -298,11 +299,11 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
         The file ends before the buffer is full.
     """
     while len(buffer):
-        count = read_at(offset, buffer)
-        if count <= 0:
-            raise EOFError(f"the file ends at byte {offset}, {len(buffer)} bytes too early")
-        offset += count
-        buffer = buffer[count:]
+        size = read_at(offset, buffer)
+        if size <= 0:
+            raise EOFError(f"the file ends at byte {offset}, {count(len(buffer), 'byte')} too early")
+        offset += size
+        buffer = buffer[size:]
 
 
 def check_file(read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False) -> Checked | Rejected:

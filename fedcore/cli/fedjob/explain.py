@@ -182,7 +182,8 @@ _LOOKED_AT_SECONDS = 30
 _SILENT_SECONDS = 2 * HEARTBEAT_SECONDS
 """After this time, a coordinator or an operator counts as silent. It allows for a change of the operator's leader."""
 _CHECK_OPERATOR = (
-    "check whether the operator runs: `kubectl get pods -A -l app.kubernetes.io/component=operator`; it may be limited to other namespaces"
+    "check whether the operator is running: "
+    "`kubectl get pods -A -l app.kubernetes.io/component=operator`; it may be limited to other namespaces"
 )
 
 
@@ -233,7 +234,7 @@ def _operator(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         sentence = f"No operator has updated the status for {span(silence)}, so it may be out of date, and no pods are created or replaced"
         yield sentence, _CHECK_OPERATOR
     elif 0 < snapshot.status.observed_generation < snapshot.generation:
-        yield "The operator has not processed the latest change of the job yet", f"if that lasts, {_CHECK_OPERATOR}"
+        yield "The operator has not processed the latest change to the job yet", f"if this persists, {_CHECK_OPERATOR}"
 
 
 def _operator_silence(snapshot: Snapshot, now: datetime) -> float:
@@ -279,7 +280,7 @@ def _queue(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     yield reasoned(f"Job {snapshot.name} has been queued for {span(waited)}", explanation, queue.reason, queue.message), explanation.do
     pods = snapshot.current.values()
     if waited > _SILENT_SECONDS and pods and not any(pod.scheduled or pod.waits_for for pod in pods):
-        yield "No scheduler has looked at its pods", f"check whether the scheduler {snapshot.status.gang_scheduler} runs"
+        yield "No scheduler has looked at its pods", f"check whether the scheduler {snapshot.status.gang_scheduler} is running"
 
 
 def _held(snapshot: Snapshot) -> Iterable[tuple[str, ...]]:
@@ -352,15 +353,19 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         status.phase, "has not started"
     )
     present = (
-        f"{max(status.workers.ready, status.quorum.present)} of {snapshot.replicas} workers are ready, {snapshot.required} are required"
+        f"{max(status.workers.ready, status.quorum.present)} of {count(snapshot.replicas, 'worker is', 'workers are')} ready, "
+        f"{count(snapshot.required, 'is', 'are')} required"
     )
     if snapshot.evaluators:
         trainers = snapshot.replicas - snapshot.evaluators
-        present = f"{status.quorum.present} of the {trainers} workers that train are ready, {snapshot.required} are required"
+        present = (
+            f"{status.quorum.present} of the {count(trainers, 'worker that trains is', 'workers that train are')} ready, "
+            f"{count(snapshot.required, 'is', 'are')} required"
+        )
     yield (f"Job {snapshot.name} {phase}: {present}",)
     if accepted is not None and accepted.reason == _FORBIDDEN:
         sentence = f"The operator's settings forbid it ({accepted.reason}), so its pods keep running, but it gets no new ones"
-        todo = "ask whoever installed the operator to undo a change of the chart's values; if you have changed the job, undo that"
+        todo = "ask whoever installed the operator to undo a change to the chart's values; if you have changed the job, undo that"
         yield f"{sentence}: {accepted.message}", todo
     elif accepted is not None and accepted.status != "True":
         sentence = f"Its latest change is not accepted ({accepted.reason}), so it continues with the previous settings: {accepted.message}"
@@ -374,7 +379,7 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if progress is not None and progress.round:
         metric = f", {progress.metric_display}" if progress.metric_display else ""
         metric += "" if progress.best is None else f" (best: {progress.best.value} in round {progress.best.round})"
-        yield (f"Round {progress.round} of {snapshot.rounds} has {progress.accepted} of {snapshot.required} updates{metric}",)
+        yield (f"Round {progress.round} of {snapshot.rounds} has {progress.accepted} of {count(snapshot.required, 'update')}{metric}",)
         age = (now - (progress.observed_time or now)).total_seconds()
         if age > _SILENT_SECONDS and not _operator_silence(snapshot, now):
             yield (f"The coordinator reported this {span(age)} ago and has been silent since",)
@@ -406,7 +411,7 @@ def _awaited(snapshot: Snapshot) -> Iterator[tuple[str, ...]]:
 
 
 def _reached(snapshot: Snapshot) -> str:
-    return f" after {snapshot.rounds_completed} of {snapshot.rounds} rounds"
+    return f" after {snapshot.rounds_completed} of {count(snapshot.rounds, 'round')}"
 
 
 def _deadlines(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:

@@ -67,7 +67,7 @@ def read_replies(files: Sequence[Path], invitation_file: Path) -> list[Reply]:
         raise CommandError(str(error), USAGE) from None
     for file, reply in zip(files, replies, strict=True):
         if reply.invitation != invitation.fingerprint or reply.site not in invitation.sites:
-            raise CommandError(f"{file} does not answer {invitation_file}; name the one that the site got with --invitation", USAGE)
+            raise CommandError(f"{file} does not answer {invitation_file}; pass the one that the site received as --invitation", USAGE)
     if len({reply.site for reply in replies}) < len(replies):
         raise CommandError("two replies are from the same site; pass only the one whose fingerprint it confirms", USAGE)
     return replies
@@ -85,7 +85,7 @@ def admit(http: Http, kubectl: Kubectl, replies: Sequence[Reply], *, replace: bo
     for reply in replies:
         if keys.get(reply.site, reply.public_key) != reply.public_key and not replace:
             advice = f"confirm the fingerprint {show_fingerprint(reply.public_key)} by phone, then pass --replace"
-            raise CommandError(f"{reply.site} has another key; {advice}", USAGE)
+            raise CommandError(f"{reply.site} has a different key; {advice}", USAGE)
         keys[reply.site] = reply.public_key
         if twins := [name for name, key in keys.items() if key == reply.public_key and name != reply.site]:
             raise CommandError(f"{reply.site} has the same key as {twins[0]}; each site must create its own", USAGE)

@@ -114,7 +114,7 @@ def _context(program: str, target: Target) -> tuple[str, str]:
 def _no_context(target: Target, message: str) -> str:
     where = target.kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config"
     if target.context is not None:
-        return f'--context: context "{target.context}" not found in {where}; `kubectl config get-contexts` lists all'
+        return f'--context: context "{target.context}" not found in {where}; `kubectl config get-contexts` lists them'
     if "current-context" in message:
         return (
             f"no cluster selected: {where} does not exist or has no current context; select one with `kubectl config use-context NAME`, "

@@ -124,7 +124,11 @@ Job = Annotated[str, typer.Argument(metavar="JOB", help="Name of the job.", auto
 Namespace = Annotated[
     str | None,
     typer.Option(
-        "--namespace", "-n", rich_help_panel=_CLUSTER, help="Namespace of the job. Default: the context's.", autocompletion=_namespaces
+        "--namespace",
+        "-n",
+        rich_help_panel=_CLUSTER,
+        help="Namespace of the job. Default: the context's namespace.",
+        autocompletion=_namespaces,
     ),
 ]
 Context = Annotated[
@@ -166,13 +170,13 @@ def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None
 def submit(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Folder with a job.yaml, or a job file, whose folder is shipped.")],
     *,
-    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the job file's.")] = None,
-    image: Annotated[str | None, typer.Option(help="Image of the workers. Default: the job file's, or the operator's.")] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the name in the job file.")] = None,
+    image: Annotated[str | None, typer.Option(help="Worker image. Default: the one set in the job file or by the operator.")] = None,
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,
     sites: Annotated[
-        str, typer.Option(metavar="NAMES", help="Sites that train, separated by commas. Default with spec.study: all of the namespace.")
+        str, typer.Option(metavar="NAMES", help="Training sites, comma-separated. Default with spec.study: all sites in the namespace.")
     ] = "",
     validation_sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that only evaluate, separated by commas.")] = "",
     continues: Annotated[
@@ -187,7 +191,7 @@ def submit(
 ) -> None:
     """Run a project on the cluster, without building an image.
 
-    Then follows the job. Ctrl-C stops watching without affecting it.
+    Submits the job, then shows its progress. Ctrl-C stops watching without affecting it.
 
     Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too few workers, 4 cluster unreachable or
     access denied, 130 interrupted.
@@ -231,12 +235,14 @@ def submit(
 
 @_command(epilog="Example: [bold]kubectl fedjob evaluate runs/my-model --sites hospital-d[/bold]")
 def evaluate(
-    run: Annotated[str, typer.Argument(metavar="RUN", help="Run directory on this computer, as from kubectl fedjob report --model.")],
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="Run directory on this computer, such as one from kubectl fedjob report --model.")
+    ],
     *,
     sites: Annotated[str, typer.Option(metavar="NAMES", help="Sites that evaluate, separated by commas.")],
     best: Annotated[bool, typer.Option("--best", help="Use the model with the best main metric instead of the last one.")] = False,
     project: Annotated[Path | None, typer.Option(metavar="FOLDER", help="Folder with the task's code, unless it is built in.")] = None,
-    name: Annotated[str | None, typer.Option(help="Name of the job. Default: that of the run, with -validation.")] = None,
+    name: Annotated[str | None, typer.Option(help="Name of the job. Default: the run's name followed by -validation.")] = None,
     assignments: Annotated[
         list[str] | None, typer.Option("--set", metavar="PATH=VALUE", help="Set any field of the job, as with fedcore run. Repeatable.")
     ] = None,
@@ -301,14 +307,16 @@ def watch(
 def resume(
     job: Job,
     *,
-    rounds: Annotated[int | None, typer.Option(min=1, help="New total number of rounds. A job that has succeeded needs more.")] = None,
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="New total number of rounds. To continue a job that succeeded, increase it.")
+    ] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Continue a job from its latest checkpoint.
 
-    The job may have failed, have succeeded or be suspended. It runs the same files as before; submit --continue ships changed ones.
+    Works for failed, succeeded and suspended jobs. It runs the same files as before; submit --continue ships changed ones.
 
     Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
     """
@@ -361,7 +369,7 @@ def report(
 ) -> None:
     """Download a job's run directory and write its report.
 
-    For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the report has only what is in the job's status.
+    For a job that has ended or was deleted, a temporary pod reads the volume. Without one, the report is based only on the job's status.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job not found or nothing to copy
     yet, 4 cluster unreachable or access denied.
@@ -396,7 +404,7 @@ def logs(
 ) -> None:
     """Print the logs of a job's pods, prefixing each line with the pod name.
 
-    Lines of further containers, such as the strategy's, have the container's name too.
+    Lines from other containers, such as the strategy's, also show the container name.
 
     If a pod replaced another, the log of its immediate predecessor is printed first. Older logs are not kept.
     """
@@ -425,14 +433,18 @@ def logs(
 def invite(
     *,
     sites: Annotated[str, typer.Option(metavar="NAMES", help="Names of the sites, separated by commas.")],
-    address: Annotated[str | None, typer.Option(metavar="URL", help="Where sites reach the gateway. Default: its gateway.host.")] = None,
-    ca_file: Annotated[Path | None, typer.Option(help="Authority of the gateway's certificate, if it is not a public one.")] = None,
-    invitation: Annotated[Path, typer.Option(help="File to write.")] = _INVITATION,
-    gateway_namespace: Annotated[str, typer.Option(rich_help_panel=_CLUSTER, help="Where FedCore is installed.")] = "fedcore-system",
+    address: Annotated[
+        str | None, typer.Option(metavar="URL", help="Address at which sites reach the gateway. Default: its gateway.host.")
+    ] = None,
+    ca_file: Annotated[Path | None, typer.Option(help="CA that issued the gateway's certificate, if it is not a public CA.")] = None,
+    invitation: Annotated[Path, typer.Option(help="Invitation file to write.")] = _INVITATION,
+    gateway_namespace: Annotated[
+        str, typer.Option(rich_help_panel=_CLUSTER, help="Namespace in which FedCore is installed.")
+    ] = "fedcore-system",
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
-    """Write the invitation with which sites join the gateway.
+    """Write the invitation that sites use to join the gateway.
 
     Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access denied.
     """
@@ -448,10 +460,10 @@ def invite(
 
 @_command(epilog="Example: [bold]kubectl fedjob admit *.reply -n study[/bold]")
 def admit(
-    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="The files that the sites have sent back.")],
+    replies: Annotated[list[Path], typer.Argument(metavar="REPLY...", help="Reply files that the sites sent back.")],
     *,
-    invitation: Annotated[Path, typer.Option(help="The invitation that they answer.")] = _INVITATION,
-    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key of a known site.")] = False,
+    invitation: Annotated[Path, typer.Option(help="Invitation that the sites replied to.")] = _INVITATION,
+    replace: Annotated[bool, typer.Option("--replace", help="Accept a new key for a known site.")] = False,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,

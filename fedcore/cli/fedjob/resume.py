@@ -74,8 +74,8 @@ def wait_until_continued(source: JobSource, generation: int) -> None:
     name, deadline = source.name, time.monotonic() + _ANSWER_SECONDS
     while (accepted := (snapshot := source.read()).condition("Accepted")) is None or accepted.observed_generation < generation:
         if time.monotonic() > deadline:
-            why = f"`kubectl fedjob why {name} -n {source.namespace}` has more"
-            raise CommandError(f"job {name} was changed, but the operator has not processed that yet; {why}", UNREACHABLE)
+            why = f"`kubectl fedjob why {name} -n {source.namespace}` has details"
+            raise CommandError(f"job {name} was changed, but the operator has not processed the change yet; {why}", UNREACHABLE)
         time.sleep(_POLL_SECONDS)
     if accepted.status != "True":
         raise CommandError(f"job {name} does not continue ({accepted.reason}): {accepted.message}", USAGE)

@@ -121,7 +121,7 @@ class Snapshot:
     def state_loss(self) -> str:
         """A sentence about the workers that lost their client state during a job that has ended. Empty if none did."""
         lost = 0 if self.status.result is None else self.status.result.workers_lost_state
-        effect = "went on from the initial one, so the result differs from an undisturbed run"
+        effect = "continued from the initial state, so the result differs from an undisturbed run"
         return f"{count(lost, 'worker')} lost the client state and {effect}" if lost else ""
 
     @cached_property

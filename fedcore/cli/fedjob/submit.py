@@ -158,7 +158,7 @@ def prepare(path: Path, options: SubmitOptions, find_sites: Callable[[str | None
         files = "they get these files to review" if "forSites" in project else "they get no files, since the task is built in or installed"
         _say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}; {files}")
     if "forSites" in project and (data := find_data_files(archive.names)):
-        _say(f"warning: these look like data: {first_names(data, 12)}; files that are named in .fedcoreignore stay here")
+        _say(f"warning: these look like data: {first_names(data, 12)}; files listed in .fedcoreignore stay here")
         if sys.stdin.isatty() and sys.stderr.isatty() and not typer.confirm("Send them to the sites?", err=True):
             raise CommandError("nothing was submitted", USAGE)
     if sum(isinstance(node, yaml.MappingNode) for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)) > 1:
@@ -274,10 +274,10 @@ def submit(http: Http, kubectl: Kubectl, submission: Submission, *, replace: boo
         raise
     snapshot = _await_decision(source)
     if (accepted := snapshot.condition("Accepted")) is None:
-        _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {name} -n {kubectl.namespace}` has more")
+        _say(f"note: the operator has not processed the job yet; `kubectl fedjob why {name} -n {kubectl.namespace}` has details")
     elif accepted.status != "True" and snapshot.status.start_time is None:
         _delete(kubectl, name)
-        raise CommandError(f"the operator does not accept job {name}, so it was deleted again: {accepted.message}", USAGE)
+        raise CommandError(f"the operator does not accept job {name}, so it was deleted: {accepted.message}", USAGE)
     _say(f"created job {name} in namespace {kubectl.namespace}")
 
 
@@ -295,7 +295,7 @@ def _check_accepted(http: Http, kubectl: Kubectl, job: dict[str, Any], earlier: 
         _delete(kubectl, trial)
     kept = f"job {name} was not replaced"
     if accepted is None:
-        raise CommandError(f"{kept}, because the operator has not answered; check whether it runs, and try again", UNREACHABLE)
+        raise CommandError(f"{kept}, because the operator has not answered; check whether it is running, and try again", UNREACHABLE)
     if accepted.status != "True":
         advice = "\nIf the earlier job uses that quota, suspend or delete it first" if "exceeded quota" in accepted.message else ""
         raise CommandError(
@@ -346,7 +346,7 @@ def continued_spec(job: Snapshot, spec: dict[str, Any]) -> dict[str, Any]:
         The job has not ended, has no checkpoints, or has no rounds left.
     """
     if job.end is None:
-        raise CommandError(f"job {job.name} has not ended, so its files cannot change; wait for its end, or use --replace", USAGE)
+        raise CommandError(f"job {job.name} has not ended, so its files cannot change; wait for it to end, or use --replace", USAGE)
     if not (job.claim or job.url):
         raise CommandError(f"job {job.name} has no checkpoints to continue from, because it is ephemeral; use --replace", USAGE)
     rounds = max(spec.get("rounds", 0), job.rounds)
@@ -380,7 +380,9 @@ def _create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[s
         if text.startswith(_EXISTS):
             return None
         if "cannot create resource" in text:
-            raise CommandError(f"access denied: {text}; submit needs `create` of federatedjobs and configmaps", UNREACHABLE) from None
+            raise CommandError(
+                f"access denied: {text}; submit needs permission to `create` federatedjobs and configmaps", UNREACHABLE
+            ) from None
         raise CommandError(f"cannot create the {manifest['kind']}: {text}", USAGE if " is invalid" in text else error.exit_code) from None
 
 
@@ -391,7 +393,9 @@ def _create_owned(kubectl: Kubectl, config_maps: Sequence[dict[str, Any]], job: 
         while _create(kubectl, _owned(config_map, job)) is None:
             if time.monotonic() > deadline:
                 name = config_map["metadata"]["name"]
-                raise CommandError(f"ConfigMap {name} is left from an earlier job; delete it, or choose another name with --name", USAGE)
+                raise CommandError(
+                    f"ConfigMap {name} is left over from an earlier job; delete it, or choose another name with --name", USAGE
+                )
             time.sleep(_POLL_SECONDS)
 
 

@@ -111,7 +111,7 @@ def _follow(view: View, source: JobSource, first: Snapshot, deadline: float | No
         if watcher.error is not None and now - seen_at > _UNREACHABLE_SECONDS:
             raise CommandError(f"lost the connection to job {snapshot.name}, which continues: {watcher.error}", UNREACHABLE)
         if deadline is not None and now >= deadline:
-            raise CommandError(f"--timeout has passed; job {snapshot.name} continues", TIMED_OUT)
+            raise CommandError(f"--timeout expired; job {snapshot.name} continues", TIMED_OUT)
         if found is not None:
             _show(view, snapshot, found)
             snapshot = found

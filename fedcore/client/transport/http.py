@@ -67,7 +67,7 @@ _UPLOAD_STATUSES = {HTTPStatus.CREATED, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_
 _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
 _CLOSED_BY_PEER = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
-"""Errors raised by reads and writes after the peer has closed the connection."""
+"""Errors raised by reads and writes after the peer closed the connection."""
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _USUAL_HEAD = re.compile(rb"HTTP/1\.1 (20[01]) (OK|Created)\r\nContent-Type: [a-z/-]+\r\nContent-Length: ([0-9]{1,18})\r\n\r\n")
 _GROWTH_BYTES = 16 * 2**20

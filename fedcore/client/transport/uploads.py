@@ -1,6 +1,6 @@
 """Resumable uploads. A body is sent in one request, or in parts after an interruption or if a proxy limits the size of requests.
 
-Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/protocol.md has the details.
+Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/reference/protocol.md has the details.
 """
 
 from __future__ import annotations

@@ -146,7 +146,7 @@ class WorkingCopy:
                     advice = (
                         "this job cannot continue it, so replace it with one that has another prefix in spec.coordinator.checkpoint.url"
                     )
-                    raise PrefixInUseError(f"{self.bucket.url} contains a run of other code ({found.code}, not {code}); {advice}")
+                    raise PrefixInUseError(f"{self.bucket.url} contains a run with different code ({found.code}, not {code}); {advice}")
                 if attempt is not None and attempt[0] != found.uid:
                     self._check_rounds_left(job, found)
                 continue  # that took time, in which the predecessor may have committed
@@ -269,7 +269,7 @@ class WorkingCopy:
             if tag is None:
                 found, tag = Manifest.read(self.bucket)
                 if tag is None:
-                    raise BucketError(f"{self.bucket.url}/{MANIFEST} has been deleted, so this run cannot go on")
+                    raise BucketError(f"{self.bucket.url}/{MANIFEST} has been deleted, so this run cannot continue")
                 if found.writer != self._writer:
                     raise SupersededError(f"another coordinator has taken over {self.bucket.url}; this one stops without writing to it")
                 if found != manifest:  # an earlier write has arrived although it seemed to fail

@@ -1,7 +1,7 @@
 """The coordinator's HTTP server: it listens, runs a coroutine for each connection, and routes requests.
 
 One event loop handles all connections, so a thousand long polls are a thousand suspended coroutines. A small thread pool transfers large
-bodies. docs/decisions/server-model.md has the measurements. The server knows nothing about rounds; that is the application's job.
+bodies. docs/development/decisions.md has the measurements. The server knows nothing about rounds; that is the application's job.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ class HttpServer:
             raise
         except Exception as error:  # noqa: BLE001 - a bug in the application must not end the server
             log_failure("request_failed", error, peer=connection.peer)
-            await self._refuse(connection, head, HttpError(500, "internal error; see the log of the coordinator"))
+            await self._refuse(connection, head, HttpError(500, "internal error; see the coordinator's log"))
             return False
         finally:
             self._busy.discard(connection)

@@ -4,7 +4,8 @@ A small thread pool moves bodies between sockets and files in chunks. Sockets, c
 in parallel while the event loop handles calls. Small models are read from disk once and then served from memory
 (`ModelCache`).
 
-An upload with a digest may take several requests (docs/protocol.md, "Resumable uploads"). Between them it holds no slot or thread.
+An upload with a digest may take several requests (docs/reference/protocol.md, "Resumable uploads"). Between them it holds no slot or
+thread.
 """
 
 from __future__ import annotations
@@ -527,7 +528,7 @@ class TransferEndpoint:
             try:
                 file = os.open(found.path, os.O_RDONLY | os.O_CLOEXEC)
             except FileNotFoundError:
-                raise HttpError(404, f"version {version} does not exist anymore", close=False) from None
+                raise HttpError(404, f"version {version} no longer exists", close=False) from None
             try:
                 return await self._send(connection, head, session, version, found, file)
             finally:

@@ -141,7 +141,7 @@ class ModelSelection(Feature):
     def check_end(self) -> EndRequest | None:
         """Fail a job with a target or patience if no evaluation had a value of the main metric."""
         reported = first_names(sorted(self.state.metrics) or ["none"], 8)
-        return self._refuse_stopping(f"no evaluation had a finite value of it; the last metrics were: {reported}")
+        return self._refuse_stopping(f"no evaluation had a finite value for it; the last metrics were: {reported}")
 
     def _refuse_stopping(self, why: str) -> EndRequest | None:
         settings = self.state.spec.evaluation

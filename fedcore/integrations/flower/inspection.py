@@ -47,7 +47,7 @@ def main() -> None:
     except (FlowerAppError, EntrypointError) as error:
         found = {"error": str(error)}
     except Exception as error:  # noqa: BLE001 - user code
-        found = {"error": f"the ServerApp has failed: {describe_error(error)}: {error}"}
+        found = {"error": f"the ServerApp failed: {describe_error(error)}: {error}"}
     Path(file).write_text(json.dumps(found), "utf-8")
     os._exit(0)  # the app may have started threads
 

@@ -7,6 +7,7 @@ import re
 import sys
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.inspection import inspect_server_app
 from fedcore.integrations.flower.project import DEFAULT_WEIGHT_KEYS, EVALUATING_NODES, INITIAL_ARRAYS, WEIGHT_KEY, FlowerProject
@@ -104,7 +105,10 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     if settings.own_functions and (simulated or _is_secure(spec)):
         notes.append(settings.hidden_replies_note)
     if spec["rounds"] > settings.rounds:
-        notes.append(f"evaluation by the nodes is a round of its own, so the app's {settings.rounds} rounds take up to {spec['rounds']}")
+        notes.append(
+            "evaluation by the nodes is a round of its own, "
+            f"so the app's {count(settings.rounds, 'round takes', 'rounds take')} up to {spec['rounds']}"
+        )
     for note in notes:
         print(f"note: {note}", file=sys.stderr)
 
@@ -142,7 +146,7 @@ def _find_conflicts(spec: Mapping[str, Any], settings: ServerSettings, nodes: in
     if settings.rounds < 1:
         yield f"the app has {settings.rounds} rounds; it needs at least 1"
     if nodes < (needed := max(settings.min_nodes, train, evaluate)):
-        yield f"the app's strategy needs {needed} nodes, but there are {nodes}; set --workers {needed}"
+        yield f"the app's strategy needs {count(needed, 'node')}, but the job has {nodes}; set --workers {needed}"
     if why := settings.needs_each_reply:
         options = [EACH_REPLY, *([SECURE_AGGREGATION] if is_secure else []), *([SIMULATION] if simulated else [])]
         yield from (f"{why}, and {conflict.message}" for conflict in find_conflicts(options) if conflict.option is EACH_REPLY)

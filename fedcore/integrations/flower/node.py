@@ -68,7 +68,7 @@ class FlowerNode:
             return self._answer_each("train", weights, work)
         content, samples, metrics = self._answer("train", weights, work)
         if not samples:
-            raise DeclinedError("the ClientApp has trained on 0 examples")
+            raise DeclinedError("the ClientApp trained on 0 examples")
         if len(content.array_records) != 1:
             raise TaskSetupError(f"FedAvg needs one ArrayRecord in a reply, but the ClientApp returned {len(content.array_records)}")
         [record] = content.array_records.values()
@@ -92,13 +92,13 @@ class FlowerNode:
         key, approved = work.config["weighted_by"], self._context.parameters.get(WEIGHT_KEY)
         if self._context.dataset is not None and key not in ((approved,) if approved else DEFAULT_WEIGHT_KEYS):
             # The weight leaves as the number of samples, whichever metrics the site reveals.
-            raise DeclinedError(f"the request weights the reply by another metric than the job does (task parameter {WEIGHT_KEY})")
+            raise DeclinedError(f"the request weights the reply by a different metric than the job does (task parameter {WEIGHT_KEY})")
         reply = self._deliver(method, json.loads(work.config["message"]), weights, work)
         if reply.has_error():
-            raise DeclinedError(f"the ClientApp has replied with an error: {reply.error.reason}")
+            raise DeclinedError(f"the ClientApp replied with an error: {reply.error.reason}")
         for name, status in reply.content.config_records.items():
             if name in {"fitres.status", "evaluateres.status"} and status["code"]:
-                raise DeclinedError(f"the client has replied with an error: {status['message']}")
+                raise DeclinedError(f"the client replied with an error: {status['message']}")
         metrics = _metrics(reply.content)
         samples = metrics.pop(key, None)
         if not isinstance(samples, int | float) or samples < 0 or not float(samples).is_integer():

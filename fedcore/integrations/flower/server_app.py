@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from fedcore.integrations.flower.settings import ServerSettings
     from fedcore.tasks.task import Weights
 
-_SUPPORTED = "supported is a ServerApp that calls strategy.start() once, or that has a server_fn"
-_STRATEGY_INSTEAD = "write other exchanges as a FedCore strategy (docs/strategies.md)"
+_SUPPORTED = "a ServerApp must call strategy.start() once, or have a server_fn"
+_STRATEGY_INSTEAD = "write other exchanges as a FedCore strategy (docs/guides/strategies.md)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ class ServerRun:
     def _run(self, app: ServerApp, context: Context) -> None:
         try:
             app(_StrategyGrid(self), context)
-            missing = FlowerAppError(f"the ServerApp has ended without starting a strategy; {_SUPPORTED}")
+            missing = FlowerAppError(f"the ServerApp ended without starting a strategy; {_SUPPORTED}")
             self._events.put(missing if self.strategy is None else Finished(self._final))
         except BaseException as error:  # noqa: BLE001 - raised again in the caller's thread
             self._events.put(error)
@@ -155,13 +155,13 @@ class ServerRun:
         if methods not in (["train"], ["evaluate"]):
             self.refuse(f"a strategy can send either train or evaluate messages at a time, not {' and '.join(methods)}")
         if unknown := [message.metadata.dst_node_id for message in messages if message.metadata.dst_node_id not in self.node_ids]:
-            self.refuse(f"the strategy has sent a message to the node {unknown[0]}, which does not exist")
+            self.refuse(f"the strategy sent a message to node {unknown[0]}, which does not exist")
         return list(self._wait(Exchange(methods[0], messages)))
 
     def announce(self, strategy: Any, rounds: int, timeout: float | None, **changes: Any) -> None:
         """Report that the app starts a strategy, and wait until it may. ``changes`` are fields of `ServerSettings`."""
         if self.strategy is not None:
-            self.refuse(f"the ServerApp has started a second strategy; {_SUPPORTED}")
+            self.refuse(f"the ServerApp started a second strategy; {_SUPPORTED}")
         self.strategy = strategy
         self._wait(replace(describe_strategy(strategy, rounds, timeout), **changes))
 

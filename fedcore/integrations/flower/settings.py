@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from fedcore._util.text import count
+
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
@@ -30,9 +32,10 @@ class ServerSettings:
 
     @property
     def hidden_replies_note(self) -> str:
-        """What the user has to know if the app has its own functions, and the metrics of single nodes are not available."""
+        """What the user has to know if the app has its own functions, and the metrics of individual nodes are not available."""
         return (
-            f"secure aggregation and simulation hide the metrics of single nodes, so {self.own_functions} will get their weighted means "
+            "secure aggregation and simulation hide the metrics of individual nodes, "
+            f"so {self.own_functions} will get their weighted means "
             "as the reply of one node; a result that needs more, such as a maximum, differs from Flower's"
         )
 
@@ -44,6 +47,9 @@ class ServerSettings:
     def summarize(self, nodes: int, *, needs_each_reply: bool) -> str:
         """Return what a job for this many nodes relies on, to check later that the app still has these settings."""
         if needs_each_reply or self.needs_each_reply:
-            return f"{self.strategy}, {self.rounds} rounds, {nodes} nodes"
+            return f"{self.strategy}, {count(self.rounds, 'round')}, {count(nodes, 'node')}"
         train, evaluate = self.sample_sizes(nodes)
-        return f"{self.strategy}, {self.rounds} rounds, {nodes} nodes, of which {train} train and {evaluate} evaluate"
+        return (
+            f"{self.strategy}, {count(self.rounds, 'round')}, {count(nodes, 'node')}, "
+            f"of which {count(train, 'trains', 'train')} and {count(evaluate, 'evaluates', 'evaluate')}"
+        )

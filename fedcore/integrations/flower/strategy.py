@@ -9,6 +9,7 @@ import numpy as np
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 
 from fedcore._util.process.log import log_event
+from fedcore._util.text import count
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.legacy import WEIGHTED_BY, legacy_metrics, legacy_reply
 from fedcore.integrations.flower.project import FIRST_NODE_ID, FlowerProject
@@ -109,7 +110,8 @@ class StockFedAvg(_ServerAppStrategy):
         train, evaluate = settings.sample_sizes(self.context.clients)
         if len(exchange.messages) != (planned := train if exchange.method == "train" else evaluate):
             raise FlowerAppError(
-                f"the app's FedAvg now samples {len(exchange.messages)} nodes to {exchange.method}, but it started with {planned}; "
+                f"the app's FedAvg now samples {count(len(exchange.messages), 'node')} to {exchange.method}, "
+                f"but it started with {planned}; "
                 "to change a fraction or a minimum during the run, use an empty subclass of FedAvg"
             )
         if exchange.method == "train":

@@ -66,7 +66,7 @@ class LoopChecks:
         self.has_trained_other |= stepped.isdisjoint(self._known)
         if not stepped.isdisjoint(_parameter_ids(self._optimizers)):
             raise TaskRefusedError(
-                "the loop steps another optimizer than the one that it has passed to fedcore.epochs, so a restart would lose it; "
+                "the loop steps a different optimizer from the one it passed to fedcore.epochs, so a restart would lose it; "
                 "create and pass all optimizers before the loop, or call add_param_group to train more parameters"
             )
 

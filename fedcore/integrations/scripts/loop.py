@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from xxhash import xxh3_128
 
+from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.messages import Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
@@ -72,7 +73,7 @@ def epochs(
     """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
 
     In a job, the job decides how many epochs there are, and each of them is whole. Between rounds, the model is sent and the global
-    model is loaded in its place. After the loop, it holds the final global model. See docs/scripts.md.
+    model is loaded in its place. After the loop, it holds the final global model. See docs/guides/scripts.md.
 
     Parameters
     ----------
@@ -129,7 +130,7 @@ def epochs(
         samples = loader_samples(loader, all_ranks=job.processes > 1)
     for epoch in Loop(model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share):
         if scheduled and epoch >= count:  # the job was extended while it ran; a restart gives the script the new {epochs}
-            raise TaskSetupError(f"the job goes on after the {count} epochs of the learning rate schedule; {_SCHEDULE_ADVICE}")
+            raise TaskSetupError(f"the job continues past epoch {count}, the end of the learning rate schedule; {_SCHEDULE_ADVICE}")
         before = {name: array.copy() for name, array in model.items()} if isinstance(model, Mapping) and not epoch else {}
         rates = rates_set_by_hand(objects)
         yield epoch
@@ -137,12 +138,14 @@ def epochs(
             scheduled = True
             _check_schedule(job, count)
         if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
-            raise TaskRefusedError("the first epoch has not changed the model; update the dict in place instead of creating a new one")
+            raise TaskRefusedError("the first epoch did not change the model; update the dict in place instead of creating a new one")
 
 
 def _check_schedule(job: ScriptJob, count: int) -> None:
     if job.epochs is not None and job.epochs > count + ROUNDING:
-        raise TaskRefusedError(f"the job has {job.epochs:g} epochs, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}")
+        raise TaskRefusedError(
+            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}"
+        )
 
 
 def log(*, samples: int | None = None, **metrics: Any) -> None:
@@ -185,7 +188,7 @@ class Loop:
         assert _process.job is not None
         assert _process.connection is not None
         if _process.loop is not None:
-            raise TaskRefusedError("a script can have only one federated training")
+            raise TaskRefusedError("a script can have only one federated training loop")
         self._connection, self._compares = _process.connection, _process.job.processes > 1
         self._index, self._model = _process.job.index, wrap_model(model, share, objects)
         self._files = ScriptFiles(Path(_process.job.files))

@@ -69,8 +69,8 @@ class _Schedule:
         scheduler = self.scheduler
         if not self._is_alone or not isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler):
             raise TaskRefusedError(
-                f"the learning rate schedule has another length than in earlier rounds, and its {type(scheduler).__name__} cannot be "
-                "continued; that needs one scheduler of PyTorch for each optimizer, such as a SequentialLR. Start a new run from the "
+                f"the learning rate schedule has a different length than in earlier rounds, and its {type(scheduler).__name__} cannot be "
+                "continued; that needs one PyTorch scheduler for each optimizer, such as a SequentialLR. Start a new run from the "
                 "last model with spec.task.initialWeights"
             )
         for group, rate in zip(scheduler.optimizer.param_groups, self._start_rates, strict=True):

@@ -44,7 +44,7 @@ class ScriptModel:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""
         arrays = self._model if isinstance(self._model, MutableMapping) else self._model.state_dict()
         if wrong := [name for name, array in arrays.items() if not isinstance(array, np.ndarray)]:
-            raise TaskSetupError(f"the model's {wrong[0]!r} is no numpy array; pass a torch.nn.Module itself, or a dict of numpy arrays")
+            raise TaskSetupError(f"the model's {wrong[0]!r} is not a numpy array; pass a torch.nn.Module itself, or a dict of numpy arrays")
         return dict(arrays)
 
     def load(self, weights: Weights) -> None:
@@ -125,7 +125,7 @@ class ClientState:
         """Restore what `save` has returned."""
         values = load_state(saved, self._files)
         if len(values) != len(self._parts):
-            raise TaskSetupError("the script passes other objects to its loop than in earlier rounds; undo that, or start a new run")
+            raise TaskSetupError("the script passes different objects to its loop than in earlier rounds; undo that, or start a new run")
         for part, value in zip(self._parts, values, strict=True):
             part.set(value)
 

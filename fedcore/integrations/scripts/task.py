@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore._util.text import count
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import JOB_VARIABLE, Description, ScriptCommand, ScriptJob, ScriptReply, ScriptSnapshot
 from fedcore.integrations.scripts.pickling import state_file
@@ -119,10 +120,10 @@ class ScriptTask:
         self._files.weights.unlink()
         first = snapshots[0]
         if any(one.digest != first.digest for one in snapshots):
-            raise TaskSetupError("the script's processes have trained different models; wrap the model in DistributedDataParallel")
+            raise TaskSetupError("the script's processes trained different models; wrap the model in DistributedDataParallel")
         if first.has_trained_other and all(np.array_equal(array, weights.get(name, ())) for name, array in trained.items()):
             raise TaskRefusedError(
-                "the loop trains another model than the one that it has passed to fedcore.epochs; "
+                "the loop trains a different model from the one it passed to fedcore.epochs; "
                 "instead of assigning a new one to the variable, change the model in place, for example with load_state_dict"
             )
         if first.samples is None:
@@ -143,7 +144,9 @@ class ScriptTask:
 
     def _load(self, weights: Weights) -> _Script:
         if len(states := self._states()) != self._job.processes:
-            raise TaskSetupError(f"the script has {self._job.processes} processes, but had {len(states)} in earlier rounds")
+            raise TaskSetupError(
+                f"the script has {count(self._job.processes, 'process', 'processes')}, but had {len(states)} in earlier rounds"
+            )
         self._script = self._script or _Script(self._folder, self._job)
         self._files.write_weights(weights)
         self._script.ask(ScriptCommand.LOAD, states)
@@ -205,7 +208,7 @@ class _Script:
             shutil.rmtree(private)
         ranks = dict(zip(self._connections, [self._receive(one)[1] for one in self._connections], strict=True))
         self._connections.sort(key=ranks.__getitem__)
-        self.descriptions: list[Description] = self._collect("ended without a loop over fedcore.epochs or a call of fedcore.federate")
+        self.descriptions: list[Description] = self._collect("ended without a loop over fedcore.epochs or a call to fedcore.federate")
 
     def ask(
         self,
@@ -272,7 +275,7 @@ class _Script:
             self._process.wait(_EXIT_SECONDS)
         self._close()
         code = self._process.returncode
-        return TaskSetupError(f"{self._name} was killed by signal {-code}" if code < 0 else f"{self._name} exited with the code {code}")
+        return TaskSetupError(f"{self._name} was killed by signal {-code}" if code < 0 else f"{self._name} exited with code {code}")
 
 
 def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:

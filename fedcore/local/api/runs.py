@@ -66,7 +66,7 @@ def run(
     report: bool = True,
     wait: bool = True,
 ) -> Run:
-    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run`` does. See docs/notebook.md for examples.
+    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run`` does. See docs/guides/notebook.md.
 
     Parameters
     ----------
@@ -169,7 +169,7 @@ class Run:
     Attributes
     ----------
     run_dir : Path
-        The run directory on this computer (docs/run-directory.md).
+        The run directory on this computer (docs/reference/run-directory.md).
     """
 
     def __init__(self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None) -> None:
@@ -337,7 +337,9 @@ def _read_job(job: Mapping[str, Any] | str | Path | None, name: str, given: Mapp
         if isinstance(job, (str, Path)):
             path = find_job_file(Path(job))
             if is_flower_app(path):
-                raise RunError(f"{job} is a Flower app; run it with the command `fedcore run`, or write its job.yaml (docs/flower.md)")
+                raise RunError(
+                    f"{job} is a Flower app; run it with the command `fedcore run`, or write its job.yaml (docs/guides/flower.md)"
+                )
             folder, draft = path.absolute().parent, read_job(path)
         else:
             data = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}} | copy.deepcopy(dict(job or {}))

@@ -109,7 +109,7 @@ class _Source:
             raise
         except Exception as error:
             kind = type(value).__name__
-            message = f'the workers cannot be given "{name}" ({kind}), because they are other processes: {error}; create it in the task'
+            message = f'the workers cannot be given "{name}" ({kind}), because they are separate processes: {error}; create it in the task'
             raise TaskSourceError(message) from error
         pickled = f"{name if self._module == MODULE else f'{self._module}-{name}'}-{_checksum(value, self._add_definition)}.pickle"
         self.files[pickled] = file.getvalue()

@@ -1,10 +1,8 @@
-"""Gradient-boosted trees from summed histograms. They equal the trees of the pooled rows. See docs/boosting.md.
+"""Gradient-boosted trees from summed histograms. They equal the trees of the pooled rows. See docs/guides/boosting.md.
 
-================ ====================================================================================
-`Boosting`       the strategy, for ``spec.strategy.entrypoint``
-`BoostingTask`   a site's table, for ``spec.task.entrypoint``
-`to_xgboost`     converts the weights of a run, such as best.safetensors, to XGBoost's JSON format
-================ ====================================================================================
+- `Boosting`: the strategy, for ``spec.strategy.entrypoint``
+- `BoostingTask`: a site's table, for ``spec.task.entrypoint``
+- `to_xgboost`: converts the weights of a run, such as best.safetensors, to XGBoost's JSON format
 """
 
 from fedcore.models.boosting.export import to_xgboost

@@ -22,7 +22,7 @@ _HISTOGRAMS = (
 
 @dataclass(frozen=True, slots=True)
 class BoostingOptions:
-    """Everything that decides what a site reveals. docs/boosting.md describes each parameter."""
+    """Everything that decides what a site reveals. docs/reference/analyses.md describes each parameter."""
 
     target: str
     objective: str

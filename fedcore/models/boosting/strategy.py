@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
+from fedcore._util.text import count as pluralize
 from fedcore.models.boosting import bins
 from fedcore.models.boosting.export import to_xgboost
 from fedcore.models.boosting.options import BoostingOptions
@@ -38,7 +39,7 @@ _split_finder = lru_cache(maxsize=1)(SplitFinder)  # it is the same in all round
 class Boosting(Strategy):
     """Gradient-boosted trees, with a round for each level. It needs only sums, and all sites in every round.
 
-    Its task is `BoostingTask`. It writes ``model.json`` for XGBoost. docs/boosting.md lists the parameters of both.
+    Its task is `BoostingTask`. It writes ``model.json`` for XGBoost. docs/reference/analyses.md lists the parameters of both.
 
     Parameters
     ----------
@@ -76,7 +77,10 @@ class Boosting(Strategy):
         if weights:
             raise StrategyError("boosting cannot start from a model; remove task.initialWeights")
         if self.context.rounds < (needed := SETUP_ROUNDS + self._trees * self._options.max_depth):
-            raise StrategyError(f"{self._trees} trees of depth {self._options.max_depth} may need {needed} rounds; raise spec.rounds")
+            raise StrategyError(
+                f"{pluralize(self._trees, 'tree')} of depth {self._options.max_depth} "
+                f"may need {pluralize(needed, 'round')}; raise spec.rounds"
+            )
         return {"method": "summarize"}
 
     def request(self, state: _State, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
@@ -236,7 +240,7 @@ class Boosting(Strategy):
         if len(model["ends"]) < self._trees:
             return self._begin_iteration(state)
         warnings = ModelDescription.from_tensor(model[DESCRIPTION]).describe_lookalikes()
-        return Done(model, "; ".join([f"grew {len(model['ends']) * len(model['base'])} trees", *warnings]))
+        return Done(model, "; ".join([f"grew {pluralize(len(model['ends']) * len(model['base']), 'tree')}", *warnings]))
 
 
 def _widths(edges: NDArray[np.float32]) -> NDArray[np.int64]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64
 
+from fedcore._util.text import count as pluralize
 from fedcore.models.boosting import bins
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.rows import BoostedRows, require
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 @discloses(lambda parameters: BoostingOptions.parse(parameters).disclosure)
 @checked_by(lambda context: BoostingOptions.parse(context.parameters))
 class BoostingTask:
-    """Answers the requests of `Boosting` from a site's table. docs/boosting.md lists its parameters.
+    """Answers the requests of `Boosting` from a site's table. docs/reference/analyses.md lists its parameters.
 
     It keeps nothing on disk. Each request has the trees so far, and the task applies those that it has not seen since it started.
 
@@ -61,7 +62,7 @@ class BoostingTask:
         target = _read_column(table[options.target], options)
         known = np.flatnonzero(~np.isnan(target) if isinstance(target, np.ndarray) else as_categories(target).is_not_null().to_numpy())
         if len(known) < len(target):
-            context.log(f"left out {len(target) - len(known)} rows without a value of {options.target}")
+            context.log(f"left out {pluralize(len(target) - len(known), 'row')} with no value for {options.target}")
         if isinstance(target, np.ndarray) and _is_blurred(table[options.target], target):
             problem = f"float32 is too coarse for the differences in {options.target}, so the trees and their metrics are unreliable"
             context.log(f"warning: {problem}; subtract the same constant from it at all sites")

@@ -1,4 +1,4 @@
-"""A neural network on tables, whose weights include its preprocessing. See docs/prediction.md."""
+"""A neural network on tables, whose weights include its preprocessing. See docs/reference/analyses.md."""
 
 from fedcore.models.network.task import TableNetwork
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from fedcore._util.text import count
 from fedcore.models.network.layers import descend, forward, network_margins, new_layers
 from fedcore.models.objectives import log_probabilities, score_margins, to_predictions
 from fedcore.tables import read_table, site_table
@@ -104,7 +105,7 @@ class TableNetwork:
         except TableError as error:  # restarting the worker does not help
             raise TaskRefusedError(error.message, error.detail) from None
         if not is_known.all():
-            context.log(f"left out {np.sum(~is_known)} rows without a value of {name}")
+            context.log(f"left out {count(int(np.sum(~is_known)), 'row')} with no value for {name}")
         for warning in description.describe_gaps(table):
             context.log(warning)
         truth = encoded if classes is not None else outcome.filter(is_known).cast(float).to_numpy()
@@ -210,7 +211,8 @@ class TableNetwork:
         fits = weights.keys() == own.keys() and all(weights[name].shape == own[name].shape for name in own)
         _require(
             fits and np.array_equal(weights[DESCRIPTION], own[DESCRIPTION]),
-            "the model has other layers, columns, categories or scales than this task; use the arguments of its training at all sites",
+            "the model has different layers, columns, categories or scales than this task; "
+            "use the arguments it was trained with at all sites",
         )
 
 

@@ -1,25 +1,23 @@
-"""Regression and survival analysis with the result of the pooled rows, from a formula. See docs/regression.md.
+"""Regression and survival analysis with the result of the pooled rows, from a formula. See docs/guides/regression.md.
 
 A job names ``fedcore.models.regression:task`` and ``fedcore.models.regression:strategy``. Both need the extra ``tables``.
 
-============== =============================================================
-`settings`     the job's parameters
-`formula`      the grammar of formulas
-`features`     from a table to the design matrix and to predictions
-`rows`         a site's complete rows, and its disclosure thresholds
-`blocks`       matrices that are computed block by block
-`leverage`     declines sums that one person dominates
-`site`         the methods that a site answers
-`site_model`   the model on a site's rows
-`likelihoods`  its arithmetic
-`diagnostics`  the sums that a site gives after the fit
-`evaluation`   the task of a job that only evaluates
-`analysis`     the first step of both strategies
-`newton`       linear, logistic, Poisson and Cox regression
-`results`      their standard errors, tests and files
-`kaplan_meier` survival curves and the log-rank test
-`plots`        the forest plot and the curves
-============== =============================================================
+- `settings`: the job's parameters
+- `formula`: the grammar of formulas
+- `features`: from a table to the design matrix and to predictions
+- `rows`: a site's complete rows, and its disclosure thresholds
+- `blocks`: matrices that are computed block by block
+- `leverage`: declines sums that one person dominates
+- `site`: the methods that a site answers
+- `site_model`: the model on a site's rows
+- `likelihoods`: its arithmetic
+- `diagnostics`: the sums that a site gives after the fit
+- `evaluation`: the task of a job that only evaluates
+- `analysis`: the first step of both strategies
+- `newton`: linear, logistic, Poisson and Cox regression
+- `results`: their standard errors, tests and files
+- `kaplan_meier`: survival curves and the log-rank test
+- `plots`: the forest plot and the curves
 """
 
 from __future__ import annotations
@@ -51,7 +49,7 @@ def task(context: Context) -> RegressionTask | RegressionEvaluator:
     Parameters
     ----------
     context : Context
-        The worker, its data, and the parameters that docs/regression.md lists, such as ``formula``.
+        The worker, its data, and the parameters that docs/reference/analyses.md lists, such as ``formula``.
 
     Returns
     -------

@@ -76,8 +76,8 @@ class PooledAnalysis(Strategy):
             zip(("rows", "dropped", "checksum", "square", "left_out"), replies["totals"].tolist(), strict=True), sites=replies.count
         )
         if state["totals"] not in (None, totals):
-            before, now = (f"{one['rows']} rows at {one['sites']} sites" for one in (state["totals"], totals))
-            raise StrategyError(f"the sites or their tables have changed during the fit (first {before}, now {now}); start a new run")
+            before, now = (f"{count(one['rows'], 'row')} at {count(one['sites'], 'site')}" for one in (state["totals"], totals))
+            raise StrategyError(f"the sites or their tables changed during the fit (first {before}, now {now}); start a new run")
         if replies.count > 1 and replies.count * totals["square"] == totals["checksum"] ** 2:
             raise StrategyError("all sites have the same rows; give each its own table, as in table: site-{index}.csv")
         state["totals"] = totals
@@ -87,9 +87,11 @@ class PooledAnalysis(Strategy):
         """Fail, because there is no result yet."""
         if state.get("pending"):
             raise StrategyError(
-                f"the fit has converged, but its diagnostics need more than {self.context.rounds} rounds; raise spec.rounds"
+                f"the fit has converged, but its diagnostics need more than {count(self.context.rounds, 'round')}; raise spec.rounds"
             )
-        raise StrategyError(f"the fit has not converged after {self.context.rounds} rounds; raise spec.rounds, or simplify the formula")
+        raise StrategyError(
+            f"the fit has not converged after {count(self.context.rounds, 'round')}; raise spec.rounds, or simplify the formula"
+        )
 
     def warn(self, message: str, warnings: Sequence[str]) -> str:
         """Write the warnings, if there are any, and return the job's message with them."""

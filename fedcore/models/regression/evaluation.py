@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore import metrics
+from fedcore._util.text import count
 from fedcore.models.objectives import score_margins
 from fedcore.models.regression.likelihoods import glm_terms
 from fedcore.models.regression.rows import CompleteRows, are_levels
@@ -42,13 +43,16 @@ class RegressionEvaluator:
         self._table, self._context, self._settings = table, context, read_settings(context.parameters)
         self._settings.disclosure.enforce(context.dataset)
         if "fit" not in self._settings.formulas:
-            raise TaskRefusedError("survival curves are no model that can be evaluated; run their job at these sites instead")
+            raise TaskRefusedError("survival curves are not a model that can be evaluated; run their job at these sites instead")
         self._formula = self._settings.formulas["fit"]
         self._rows = self._select()
         self._check_comparisons()
         if (rows := self._rows).count < len(table):
             outside = f", and {len(rows.left_out)} more are outside the subset" if len(rows.left_out) else ""
-            context.log(f"warning: the evaluation uses {rows.count} of {len(table)} rows; {rows.dropped} have missing values{outside}")
+            context.log(
+                f"warning: the evaluation uses {rows.count} of {count(len(table), 'row')}; "
+                f"{count(rows.dropped, 'has', 'have')} missing values{outside}"
+            )
 
     def samples(self) -> int:
         """Return the number of complete rows."""
@@ -68,7 +72,7 @@ class RegressionEvaluator:
             for own, known in zip(codes, levels, strict=True):
                 is_known[rows.is_used] &= known is None or own != MISSING
             if unknown := rows.count - int(is_known.sum()):
-                self._context.log(f"warning: left out {unknown} rows with categories that the model does not know")
+                self._context.log(f"warning: left out {count(unknown, 'row')} with categories that the model does not know")
                 rows = self._select(is_known)
             model = SiteModel(self._settings.model, rows, levels)
             if rows.is_guarded:
@@ -83,13 +87,13 @@ class RegressionEvaluator:
         outcome, model, events = self._formula.outcome, self._settings.model, self._rows.outcome
         # `unknownCategories` does not apply here: if the site has other codes, every row would count as the same outcome.
         if outcome.comparisons and model in {"logistic", "cox"} and (not events.any() or (model == "logistic" and events.all())):
-            raise self._refusal(DeclinedError(f"{outcome.name} is the same in all rows; use the codes of the training for the outcome"))
+            raise self._refusal(DeclinedError(f"{outcome.name} is the same in all rows; code the outcome as in the training data"))
         for comparison, (is_never, is_always) in zip(self._formula.comparisons(), self._rows.is_constant, strict=True):
             operation, *operands = comparison.expression
             is_absent = {"==": is_never, "%in%": is_never, "!=": is_always}.get(operation, False)
             if is_absent and any(operand[0] == "text" for operand in operands) and not self._settings.drops_unknown:
                 remedy = "correct the table, or if its codes are right, set unknownCategories: missing"
-                raise self._refusal(DeclinedError(f"no row has a text that {comparison.name} names; {remedy}"))
+                raise self._refusal(DeclinedError(f"no row has a text value that {comparison.name} names; {remedy}"))
             if is_never or is_always:
                 self._context.log(f"warning: {comparison.name} is {'never' if is_never else 'always'} true here; check its codes and units")
 

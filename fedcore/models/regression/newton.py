@@ -113,7 +113,7 @@ class Regression(PooledAnalysis):
         if (model != "linear" and outcome == 0) or (model == "logistic" and outcome == 1):
             raise StrategyError(f"{self.formula.outcome.name} is {outcome:g} in all complete rows, so there is nothing to fit")
         if rows <= size and not self.ridge:
-            raise StrategyError(f"{count(rows, 'complete row')} are too few for {size} parameters")
+            raise StrategyError(f"{count(rows, 'complete row is', 'complete rows are')} too few for {count(size, 'parameter')}")
         has_intercept = model != "cox" and [] in self.formula.terms()
         point, center = np.zeros(size), np.array(means) * (has_intercept or model == "cox")
         if has_intercept:

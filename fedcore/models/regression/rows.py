@@ -270,7 +270,7 @@ class CompleteRows:
         if formula.time is None:
             self._check_spread(formula.outcome.name, self.outcome)
         elif model == "cox" and self.at_risk:
-            self._check_count("there are events of", _count_people(self.people[self.outcome == 1]))
+            self._check_count("events occurred in", _count_people(self.people[self.outcome == 1]))
             if _count_people(self.people[np.concatenate(self.at_risk)]) < least:
                 raise DeclinedError(f"fewer than {least} people are at risk at any event ({setting})")
         self._check_count("a stratum has", min(_count_people(self.people[rows]) for rows in self._strata))

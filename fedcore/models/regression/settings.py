@@ -105,7 +105,7 @@ def _check_formula(formula: ModelFormula, model: str, *, is_survival: bool) -> N
     if (formula.time is not None) != is_survival:
         raise ValueError(f"the model {model} {'needs' if is_survival else 'cannot have'} Surv(time, event) on the left")
     if formula.strata and model != "cox":
-        raise ValueError("only the model cox can have strata()")
+        raise ValueError("only a cox model can have strata()")
     if is_survival and [] not in terms:
         raise ValueError("a survival model has no intercept to remove")
     if not (any(terms) if model == "cox" else terms):

@@ -1,7 +1,8 @@
 """Client-level differential privacy (``privacy.unit: client``): DP-FedAvg with a trusted coordinator.
 
 `clipped_sum` bounds what one client adds to a round, `curator` samples the clients, charges the budget and adds the noise, and `rounds`
-keeps everything else that clients report out of the events. Workers train as in any other job. See docs/client-level-privacy.md.
+keeps everything else that clients report out of the events. Workers train as in any other job. See
+docs/explanation/differential-privacy.md.
 
 References
 ----------

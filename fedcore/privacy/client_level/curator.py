@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore._util.process.log import log_event
+from fedcore._util.text import count
 from fedcore.aggregation.exact_mean import MeanPiece
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError
@@ -71,7 +72,9 @@ class Curator:
         with open_ledger(ledger) as opened:
             charges = opened.charges
         if len(charges) < version:
-            raise AccountingError(f"the privacy ledger {ledger} has {len(charges)} of the run's {version} rounds; restore the file")
+            raise AccountingError(
+                f"the privacy ledger {ledger} has {len(charges)} of the run's {count(version, 'round')}; restore the file"
+            )
         rate = self._expected / self._clients
         noise = charges[0].noise_multiplier if charges else calibrate_noise(rate, spec.rounds, self.privacy.epsilon, self.privacy.delta)
         self._step = GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=1)

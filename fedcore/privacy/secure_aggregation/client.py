@@ -240,7 +240,10 @@ class SecureAggregationClient(Protection):
     def _mask_metrics(self, order: SumOrder) -> dict[str, str]:
         masked = self._member.mask_metrics(self._metrics, order.holders, Binning(order.bins, order.eval_samples, self._eval_samples))
         if withheld := sorted(self._metrics.keys() - masked.keys()):
-            why = "too few members have them (see members: all), or others than before for this global model, or their bins are too fine"
+            why = (
+                "too few members have them (see members: all), "
+                "or different members than before for this global model, or their bins are too fine"
+            )
             log_event("metrics_withheld", names=", ".join(withheld), why=why)
         return masked
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from cryptography.exceptions import InvalidTag
 from pydantic import Field
 
+from fedcore._util.text import count as pluralize
 from fedcore.metrics.coarse import BIN_COUNTS, choose_bins, coarsen
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError, ProtocolViolationError, Violation
 from fedcore.privacy.secure_aggregation.history import UPDATES, SumHistory
@@ -295,7 +296,7 @@ class Member:
             if (organizations := self._count(counted)) < self._trust.min_organizations:
                 raise ProtocolViolationError(
                     Violation.SMALL_SUM,
-                    f"{organizations} organizations would be included; this worker requires {self._trust.min_organizations}",
+                    f"{pluralize(organizations, 'organization')} would be included; this worker requires {self._trust.min_organizations}",
                 )
             included = self.included(counted)
             self._refuse_other_members(cohort.context, included)
@@ -324,7 +325,9 @@ class Member:
         valid = [one for one in cohort.members if is_signed(one.signer, signatures.get(one.index, ""), text)]
         if len(valid) < cohort.threshold:
             raise ProtocolViolationError(
-                Violation.UNSIGNED_SUM, f"{len(valid)} members have signed the list of included members; {cohort.threshold} are required"
+                Violation.UNSIGNED_SUM,
+                f"{pluralize(len(valid), 'member has', 'members have')} signed the list of included members; "
+                f"{cohort.threshold} are required",
             )
         return self._reveal(counted, encrypted_shares)
 
@@ -392,7 +395,7 @@ class Member:
         signers = trust.organizations(members)
         if len(set(signers)) < trust.min_organizations or len(cohort.by_index) < len(members):
             raise ProtocolViolationError(
-                Violation.SMALL_COHORT, f"{len(set(signers))} organizations; this worker requires {trust.min_organizations}"
+                Violation.SMALL_COHORT, f"{pluralize(len(set(signers)), 'organization')}; this worker requires {trust.min_organizations}"
             )
         minimum = unmasking_threshold(len(group), signers, trust.colluding)
         if self._state.exponents is not None and self.required_members(cohort.context):

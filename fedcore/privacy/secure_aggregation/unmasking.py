@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.privacy.secure_aggregation.keys import Secret
 from fedcore.privacy.secure_aggregation.masks import Masks
@@ -55,5 +56,5 @@ def _recover(cohort: SumCohort, index: int, public: str, answers: Mapping[int, M
             secret = Secret.from_number(combine(dict((shares + shares)[first : first + cohort.threshold])))
             if secret.public == public:
                 return secret
-    detail = f"{len(shares)} shares, {cohort.threshold} are needed" if len(shares) < cohort.threshold else "a share is wrong"
+    detail = f"{count(len(shares), 'share')}, {cohort.threshold} are needed" if len(shares) < cohort.threshold else "a share is wrong"
     raise UnmaskingError(f"the sum of round {cohort.context.round} cannot be unmasked: worker-{index}: {detail}")

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import sync_directory, sync_file
+from fedcore._util.text import count
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -55,7 +56,7 @@ def read_key(path: Path) -> str:
         raise ValueError(f"{path} is not a text file") from None
     if len(key) < MIN_KEY_CHARS:
         raise ValueError(
-            f"{path} has {len(key)} characters, and a key needs {MIN_KEY_CHARS}; fedcore token creates one if the file is missing"
+            f"{path} has {count(len(key), 'character')}, and a key needs {MIN_KEY_CHARS}; fedcore token creates one if the file is missing"
         )
     return key
 

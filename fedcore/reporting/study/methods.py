@@ -38,9 +38,9 @@ def describe_test_data(job: StudyJob) -> str:
     if trained is not None:
         trainers, testers = _organizations(trained, trained.samples), _organizations(job, job.tests)
         if shared := (trainers & testers) - {""}:
-            return f"This is not an external validation, because {_join(shared)} also took part in the training."
+            return f"This is not an external validation, because {_join(shared)} also took part in training."
         if trainers and "" not in trainers | testers and not trained.spec.task.initial_weights:
-            return f"This is an external validation: {_join(testers)} took no part in the training."
+            return f"This is an external validation: {_join(testers)} took no part in training."
     return "The runs do not show whether this data is independent of the training data."
 
 
@@ -149,7 +149,7 @@ def _evaluation(job: StudyJob) -> Iterator[str]:
     parameters = job.spec.task.parameters
     if job.spec.task.worker_entrypoint == BUILT_IN_ANALYSES["regression"].task:
         subset = f", and those without {one_line(parameters['subset'])}," if parameters.get("subset") else ""
-        yield f"Records with missing values{subset} were excluded. Only each site's own log has their number."
+        yield f"Records with missing values{subset} were excluded. Their number is recorded only in each site's own log."
     if parameters.get("unknownCategories") == "missing":
         yield "Unknown categories of predictors counted as missing values."
     known = job.source.job.spec.task.parameters if job.source else {}
@@ -161,7 +161,7 @@ def _performance(job: StudyJob) -> Iterator[str]:
     if latest is None or not job.summary["metrics"]:
         return
     if latest.samples:
-        yield f"The final model was evaluated on {count(latest.samples, 'validation sample')} of those who trained it."
+        yield f"The final model was evaluated on {count(latest.samples, 'validation sample')} from those who trained it."
     if job.tests:
         yield f"It was tested on {count(latest.test_samples or 0, 'sample')} of {_join(job.tests)}."
         yield describe_test_data(job)

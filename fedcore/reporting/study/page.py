@@ -30,11 +30,11 @@ _SYMBOLS = {"p_value": "p", "chi_squared": "χ²", "f_statistic": "F", "degrees_
 _PROTECTIONS = (
     "With secure aggregation, the organizer receives only sums over several participants. These sums and the models can still reveal "
     "something about individuals; only differential privacy bounds that. Sites set their own thresholds, which this report does not know. "
-    "This report can show results of single sites, so ask them before you publish it."
+    "This report can show results for individual sites, so ask them before you publish it."
 )
 _TRIPOD = (
-    "Items are numbered as in the TRIPOD+AI statement (Collins et al., BMJ 2024;385:e078378), which has their full wording. "
-    "This report knows only the jobs that it was given: also report any other analyses that you tried."
+    "Items are numbered as in the TRIPOD+AI statement (Collins et al., BMJ 2024;385:e078378), which gives their full wording. "
+    "This report covers only the jobs that it was given: also report any other analyses that you tried."
 )
 
 

@@ -51,7 +51,7 @@ _ITEMS = (
     _ChecklistItem("12g", "predictions in the validation", "linked", "Methods"),
     _ChecklistItem("13, 14", "treatment of class imbalance and of fairness"),
     _ChecklistItem("15", "what the model returns", "described", "Results", "reasons for any threshold"),
-    _ChecklistItem("16, 20c", "how the validation's setting and patients differ from the training's"),
+    _ChecklistItem("16, 20c", "how the setting and patients differ between validation and training"),
     _ChecklistItem("17", "ethics", "ethics", "Study", "the committee, and consent"),
     _ChecklistItem("18a-f", "funding, interests, protocol, registration, access to data and code"),
     _ChecklistItem("19", "involvement of patients and the public"),

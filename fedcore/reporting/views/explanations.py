@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from fedcore._util.text import count
+
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
@@ -18,7 +20,7 @@ class Explanation:
 
 
 WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
-ASK_SITES = "ask a site that stays missing what `fedcore site jobs` shows; it returns by itself once the cause is gone"
+ASK_SITES = "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically once the cause is fixed"
 _COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
 _AGAIN = "then {again}"
 _IMAGE = "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart)"
@@ -115,7 +117,7 @@ CONDITIONS = {
         "the operator is set up for a gang scheduler that is not installed, so it does not start",
         "ask whoever installed the operator; it retries automatically",
     ),
-    "CannotContinue": Explanation("it cannot continue after its end"),
+    "CannotContinue": Explanation("it has ended and cannot continue"),
     "Suspended": Explanation(
         "it is suspended: its pods are deleted and its state is kept",
         "`kubectl fedjob resume {job} {n}` resumes it, as does spec.suspend: false",
@@ -180,7 +182,7 @@ WAITS = {
 """Keyed by what a pod is waiting for: a Kubernetes reason, or the reason of the pod's last warning."""
 
 _PREEMPTED = Explanation("was preempted by a pod with a higher priority", "give the job a priorityClassName")
-_INIT = "correct that container; its log is that of the latest pod: `kubectl logs POD -c CONTAINER {n}`"
+_INIT = "correct that container; read its log in the latest pod: `kubectl logs POD -c CONTAINER {n}`"
 _SHUTDOWN = Explanation("was on a node that was shut down")
 
 EXITS = {
@@ -320,7 +322,9 @@ def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> 
 
 def startup_limit(required: int, seconds: float) -> str:
     """Describe what happens if the job does not start in time."""
-    return f"If {required} workers are not ready within {span(max(seconds, 0))}, it fails with StartupDeadlineExceeded"
+    return (
+        f"If {count(required, 'worker is', 'workers are')} not ready within {span(max(seconds, 0))}, it fails with StartupDeadlineExceeded"
+    )
 
 
 def active_limit(seconds: float) -> str:

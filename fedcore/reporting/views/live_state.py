@@ -278,7 +278,7 @@ class LiveState:
         """Describe the progress of the current round, or what the job is doing between rounds."""
         if self.opened is None:
             return self.status
-        return f"{(now - self.opened).total_seconds():.1f} s, {self.accepted} of {self.required} updates"
+        return f"{(now - self.opened).total_seconds():.1f} s, {self.accepted} of {count(self.required, 'update')}"
 
     def remaining(self, now: datetime) -> str:
         """Describe the remaining time. Empty if it is unknown, or if the current round is taking longer than earlier ones."""
@@ -306,17 +306,17 @@ class LiveState:
         """Explain why a worker was late, if known."""
         if worker.trip_s is None or self._closed is None or self._closed.round != worker.late_in:
             return ""
-        return f": a task takes it {worker.trip_s:.1f} s, and the round closed after {self._closed.duration_s:.1f} s"
+        return f": its task takes {worker.trip_s:.1f} s, and the round closed after {self._closed.duration_s:.1f} s"
 
     def warning(self, now: datetime) -> str:
         """Describe the quorum problem and when it will fail the job. Empty if there is no problem."""
         lost = self.quorum_lost
         if lost is None:
             return ""
-        text = f"no quorum: {lost.live} of {lost.required} required workers are live"
+        text = f"no quorum: {lost.live} of {count(lost.required, 'required worker is', 'required workers are')} live"
         if lost.live >= lost.required:
             missed = count(self.deadlines_missed, "time")
-            text = f"no quorum: only {self.accepted} of {self.required} updates at the deadline, missed {missed}"
+            text = f"no quorum: only {self.accepted} of {count(self.required, 'update')} at the deadline, missed {missed}"
         left = self.loss_grace_seconds - (now - lost.time).total_seconds()
         return f"{text}; the job fails in {max(left, 0):.0f} s" if self.loss_grace_seconds else text
 
@@ -383,15 +383,19 @@ def describe_size(rounds: int, replicas: int, quorum: Quorum, evaluators: int = 
     if not (trainers := replicas - evaluators):
         return [count(evaluators, "evaluator"), "no training"]
     return [
-        f"{trainers} workers" + (f" and {count(evaluators, 'evaluator')}" if evaluators else ""),
+        count(trainers, "worker") + (f" and {count(evaluators, 'evaluator')}" if evaluators else ""),
         f"quorum {required(quorum, trainers)} of {sample_size(quorum, trainers)} ({quorum.percent} %)",
-        f"{rounds} rounds",
+        count(rounds, "round"),
     ]
 
 
 def describe_clients(simulation: Simulation | None) -> list[str]:
     """Describe the number of simulated clients, if any."""
-    return [] if simulation is None else [f"{simulation.clients:,} simulated clients, {simulation.sample_size:,} in a round"]
+    return (
+        []
+        if simulation is None
+        else [f"{count(simulation.clients, 'simulated client', commas=True)}, {simulation.sample_size:,} in a round"]
+    )
 
 
 def describe_exit(event: WorkerExited | WorkerGaveUp) -> str:

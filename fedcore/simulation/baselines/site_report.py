@@ -59,7 +59,12 @@ class SiteComparison(BaseModel):
         path = state_dir / COMPARISON
         try:
             write_atomically(path, self.model_dump_json(indent=1), mode=0o600)
-            page = Page(f"{self.site}: did taking part pay off?", f"Did {self.site} gain?", notes=self.notes, lead=self.tables())
+            page = Page(
+                f"{self.site}: did taking part pay off?",
+                f"Did {self.site} benefit from federated training?",
+                notes=self.notes,
+                lead=self.tables(),
+            )
             write_atomically(path := path.with_suffix(".html"), render(page), mode=0o600)
         except OSError as error:
             log_event("comparison_not_written", at="warning", error=str(error))

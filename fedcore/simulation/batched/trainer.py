@@ -246,7 +246,7 @@ def _verify(training: BatchTraining, witness: Witness, kind: _Kind, recipe: Reci
     if witness.has_changed:
         raise NotBatchableError(CHANGED)
     if not matches:
-        raise NotBatchableError("a batch gives another loss or gradient than training in turn")
+        raise NotBatchableError("a batch gives a different loss or gradient than training in turn")
 
 
 def _check_stateless(kind: _Kind, recipe: Recipe) -> None:

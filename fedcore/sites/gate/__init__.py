@@ -1,4 +1,4 @@
-"""The gate through which everything leaves a site. docs/disclosure.md says what it guarantees, and what it cannot.
+"""The gate through which everything leaves a site. docs/explanation/disclosure.md says what it guarantees, and what it cannot.
 
 =========== ==========================================================================================
 `gate`      admits each request of the coordinator, and clears each message of the worker; start here

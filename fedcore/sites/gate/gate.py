@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore._util.text import count
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, header_size
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
@@ -200,14 +201,14 @@ class PolicyGate(Gate):
         terms = [self._grant.name, {name: value for name, value in self._welcome.terms.items() if name != "run_id"}]
         if counts.shown.get("terms") != _digest(terms):  # an earlier answer may lack a protection that applies now
             counts.latest = {kind: Ticket(ticket.number) for kind, ticket in counts.latest.items()}
-        self._count_change("terms", terms, "the job has other terms than before")
-        self._count_change("replicas", self._welcome.replicas, "the job has another number of workers than before")
+        self._count_change("terms", terms, "the job's terms have changed")
+        self._count_change("replicas", self._welcome.replicas, "the job's number of workers has changed")
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Round the sample counts, and refuse to take part with too few."""
         is_known = not (abilities.samples_unknown if abilities.samples else abilities.eval_samples_unknown)
         if is_known and (samples := abilities.samples or abilities.eval_samples) < (needed := self._grant.min_samples("train")):
-            raise self._refusal(f"{samples} samples, at least {needed} are needed to take part", _TOO_FEW_SAMPLES)
+            raise self._refusal(f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to take part", _TOO_FEW_SAMPLES)
         self._registered = replace(abilities, samples=self.rounded(abilities.samples), eval_samples=self.rounded(abilities.eval_samples))
         if not self._is_relay:
             self._count_change("samples", [self._registered.samples, self._registered.eval_samples], "the sample counts have changed")
@@ -251,7 +252,7 @@ class PolicyGate(Gate):
         if counts.is_new(kind, ticket):
             if (limit := self._rule.methods.get(self._method, MethodLimits()).calls) is not None:
                 if len(calls := counts.calls.setdefault(self._method, [])) >= limit:
-                    raise self._refusal(f"another call of {self._method}(), at most {limit} are allowed")
+                    raise self._refusal(f"another call of {self._method}(), at most {count(limit, 'is', 'are')} allowed")
                 calls.append(order.round)
             counts.latest[kind] = ticket
         if kind is TaskKind.TRAIN and order.evaluate:
@@ -327,10 +328,10 @@ class PolicyGate(Gate):
 
     def _check_samples(self, samples: int) -> str:
         if samples < (needed := self._grant.min_samples(self._method)):
-            return f"{samples} samples, at least {needed} are needed"
+            return f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed"
         if (weight := self.weight(samples)) != self.rounded(samples):
             if self._method != "train":  # the strategy relies on this weight
-                return f"{self._method}() has reported {samples} samples instead of {weight}; return other counts as arrays"
+                return f"{self._method}() reported {count(samples, 'sample')} instead of {weight}; return other counts as arrays"
             log_event("samples_replaced", at="warning", reported=samples, sent=weight)
         return ""
 
@@ -391,7 +392,7 @@ class PolicyGate(Gate):
             return report
         if report.sum is not None and report.sum.offer is not None and not self._registered.private:
             kind, names = f"{self._method} {bool(report.eval_samples)}", [*report.sum.metric_weights, report.has_state]
-            self._count_change(kind, names, "other metrics than before are missing or not finite")
+            self._count_change(kind, names, "different metrics than before are missing or not finite")
         is_update = order.kind not in {TaskKind.EVALUATE, TaskKind.FINISH} and not report.declined
         where = "round" if is_update else "declined_round" if order.kind is TaskKind.TRAIN else "version"
         self._log("sent", **{where: order.round} | describe_bytes(answer.body), report=_dump(report))

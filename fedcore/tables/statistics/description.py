@@ -41,8 +41,8 @@ def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
     rows = [["column", "kind", "values", "missing", *_FIGURES, "mean at each site"]]
     rows += [_row(printable(name), column) for name, column in schema.columns.items()]
     records = sum(filter(None, schema.rows))
-    title = f"{records} records" if records else "too few people"
-    title += f" of {schema.people} people" if schema.people != records else ""
+    title = count(records, "record") if records else "too few people"
+    title += f" of {count(schema.people, 'person', 'people')}" if schema.people != records else ""
     title += f" at {count(schema.sites, 'site')}"
     title += f" ({', '.join(str(number or 'too few') for number in schema.rows)})" if several else ""
     notes = [f"{name}: {_list_categories(column, records)}" for name, column in schema.columns.items() if column.categories]
@@ -56,7 +56,7 @@ def describe_summaries(summaries: Sequence[Summary]) -> StatisticsTable:
         if column.mismatched:
             notes.append(f"{name} is left out at {count(column.mismatched, 'site')}, where it is not of the kind that the job declares")
         if column.mean is not None and not column.quantiles:
-            notes.append(f"{name} has no quantiles, because they would be inaccurate or reveal a person; see docs/statistics.md")
+            notes.append(f"{name} has no quantiles, because they would be inaccurate or reveal a person; see docs/reference/analyses.md")
         if column.suppressed:
             reasons = sorted({summary.columns[name].reason for summary in summaries if name in summary.columns} - {""})
             notes.append(f"{name} is suppressed at {count(column.suppressed, 'site')}" + (f": {'; '.join(reasons)}" if reasons else ""))

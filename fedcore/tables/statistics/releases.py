@@ -261,7 +261,7 @@ class ReleaseLog:
             self._write(released.with_suffix(_PENDING), release.model_dump_json())
             waiting = lock_file(self._folder / f".{name}.lock")
         try:
-            log(f"this release differs from earlier ones, and waits for approval: fedcore site release --state-dir {self._site_dir}")
+            log(f"this release differs from earlier ones, and is waiting for approval: fedcore site release --state-dir {self._site_dir}")
             while not released.exists():
                 time.sleep(_LOOK_SECONDS)
                 if waiting is None:  # another worker waits for the same release, and may have ended since
@@ -314,7 +314,7 @@ class ReleaseLog:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = lock_file(self._folder / ".lock", _LOCK_SECONDS)
         if descriptor is None:
-            raise TimeoutError(f"another process does not release {self._folder}")
+            raise TimeoutError(f"another process has not released {self._folder}")
         try:
             yield
         finally:

@@ -142,7 +142,7 @@ def identify_people(table: pl.DataFrame, person: str | None) -> NDArray[np.int64
     if person is None:
         return np.arange(table.height)
     if person not in table.columns:
-        raise ValueError(f'the table has no person column "{person}"; its first line must have the column names')
+        raise ValueError(f'the table has no person column "{person}"; its first line must contain the column names')
     return as_text(table[person]).rank("dense").fill_null(0).to_numpy().astype(np.int64)
 
 

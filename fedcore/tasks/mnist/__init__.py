@@ -3,18 +3,15 @@
 Its entrypoints are ``fedcore.tasks.mnist:task``, a small convolutional network in PyTorch, and ``fedcore.tasks.mnist:numpy_task``, a
 multilayer perceptron that needs only numpy. `load_mnist` returns the images, for tasks of your own.
 
-============ ================================= ==========================================
-parameter    values                            default
-============ ================================= ==========================================
-learningRate above 0                           0.05; with numpy, 0.1
-momentum     at least 0, below 1               0.5; with numpy, 0.9
-batchSize    at least 1                        32
-proximalMu   at least 0                        0: FedAvg; above 0: FedProx
-partition    random | iid | dirichlet(ALPHA)   random, see `fedcore.tasks.parse_partition`
-             | shards(K)
-dataset      shipped | full                    shipped
-images       training images in the whole job  all images of the dataset
-============ ================================= ==========================================
+Both take these parameters:
+
+- ``learningRate``: 0.05 by default, or 0.1 with numpy.
+- ``momentum``: at least 0 and below 1; 0.5 by default, or 0.9 with numpy.
+- ``batchSize``: 32 by default.
+- ``proximalMu``: 0 for FedAvg, the default, or above 0 for FedProx.
+- ``partition``: ``random``, the default, ``iid``, ``dirichlet(ALPHA)`` or ``shards(K)``; see `fedcore.tasks.parse_partition`.
+- ``dataset``: ``shipped``, the default, or ``full``.
+- ``images``: the number of training images in the whole job; all by default.
 """
 
 from __future__ import annotations

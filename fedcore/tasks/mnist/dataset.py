@@ -182,7 +182,7 @@ def _download() -> Path:
                     Path(temporary).replace(folder)
                     Path(temporary).mkdir()  # for TemporaryDirectory to remove
     except (OSError, RuntimeError) as error:
-        raise MnistDownloadError(f"could not download MNIST: {error}; set FEDCORE_DATA to a folder that has its files") from error
+        raise MnistDownloadError(f"could not download MNIST: {error}; set FEDCORE_DATA to a folder that contains its files") from error
     return folder
 
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 class PrivateTorchTask(TorchTask):
     """Trains a PyTorch module with differential privacy (DP-SGD), as ``spec.privacy`` prescribes.
 
-    It refuses a job without a privacy budget. Training reports no loss and is not reproducible. See docs/differential-privacy.md.
+    It refuses a job without a privacy budget. Training reports no loss and is not reproducible. See docs/guides/differential-privacy.md.
 
     Parameters
     ----------

@@ -115,7 +115,7 @@ class FrozenTensors:
                     changed.append(name)
         if changed:
             raise TaskRefusedError(
-                f"training has changed tensors that were frozen at the start, and so are not sent: {list_names(changed)}; "
+                f"training changed tensors that were frozen at the start, and so are not sent: {list_names(changed)}; "
                 'keep them frozen, or send them with share="all" or with patterns that match them'
             )
 

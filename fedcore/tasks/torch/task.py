@@ -128,7 +128,7 @@ class TorchTask:
         What to evaluate besides the loss. Names such as ``["roc_auc", "f1"]`` select the pooled metrics of `fedcore.metrics`. A mapping
         gives each metric a name; its values are such names, torchmetrics objects, or functions that return the `fedcore.metrics.Statistic`
         of a batch. A single function is called once, with the outputs and targets of all batches concatenated on the CPU, and replaces
-        the loss. None: the accuracy of a classifier, if its output and targets are unambiguous. See docs/evaluation.md.
+        the loss. None: the accuracy of a classifier, if its output and targets are unambiguous. See docs/guides/evaluation.md.
     device : str or None
         Device of the model. None: a GPU if PyTorch finds one, otherwise the CPU. Workers on one machine are assigned to its GPUs
         round-robin.

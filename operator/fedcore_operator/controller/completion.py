@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
 from fedcore.protocol.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import DeliveryStatus, ProgressStatus, ResultStatus
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_finished, is_queued, remove_conditions, set_condition
@@ -62,7 +63,7 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
             status = status.model_copy(update={"progress": progress.model_copy(update=final)})
         return fail(status, job, result.reason, result.message, now)
     shown = metric_fields(metrics)
-    message = result.message or ", ".join(filter(None, (f"{result.rounds} rounds", shown["metric_display"])))
+    message = result.message or ", ".join(filter(None, (count(result.rounds, "round"), shown["metric_display"])))
     if metrics:
         final |= shown | {"metrics_version": result.rounds}
     if best is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import first_names
+from fedcore._util.text import count, first_names
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Ending
@@ -52,7 +52,10 @@ def fail_overdue_job(status: Status, job: Job, observed: Observation, now: datet
     lost_at = _quorum_loss_deadline(status, job)
     if lost_at is not None and now >= lost_at:
         quorum, grace = status.quorum, job.spec.quorum.loss_grace_period_seconds
-        message = f"only {quorum.present} of {quorum.required} required workers are ready, for more than {grace} s"
+        message = (
+            f"only {quorum.present} of {count(quorum.required, 'required worker is', 'required workers are')} ready, "
+            f"for more than {grace} s"
+        )
         return fail(status, job, EndReason.QUORUM_LOST, message, now)
     return status
 
@@ -72,7 +75,9 @@ def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | Non
     if replicas - len(given_up) >= needed:
         return None
     workers = first_names([f"worker-{entry.index}" for entry in given_up], 5)
-    message = f"{needed} of {replicas} workers are required, and {len(given_up)} will not be restarted again: {workers}"
+    message = (
+        f"{needed} of {count(replicas, 'worker is', 'workers are')} required, and {len(given_up)} will not be restarted again: {workers}"
+    )
     ends = [(entry.last_exit.time, entry.index, entry.last_exit) for entry in given_up if entry.last_exit is not None]
     if not ends:
         return EndReason.QUORUM_UNREACHABLE, message
@@ -86,7 +91,10 @@ def _passed_deadline(status: Status, job: Job, observed: Observation, now: datet
     startup, active = _startup_deadline(status, job), _active_deadline(status, job)
     if startup is not None and now >= startup:
         quorum = status.quorum
-        message = f"only {quorum.present} of {quorum.required} required workers were ready within {job.spec.startup_deadline_seconds} s"
+        message = (
+            f"only {quorum.present} of {count(quorum.required, 'required worker was', 'required workers were')} "
+            f"ready within {job.spec.startup_deadline_seconds} s"
+        )
         # Once the job has ended its pods are gone, and only this message still says what they waited for.
         details = [message, _pending_coordinator(status), pending_workers(status, job, observed)]
         return EndReason.STARTUP_DEADLINE_EXCEEDED, "; ".join(filter(None, details))[:MESSAGE_CHARS]

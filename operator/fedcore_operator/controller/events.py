@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
+from fedcore._util.text import count as pluralize
 from fedcore._util.text import first_names
 from fedcore.spec import Status
 from fedcore_operator.api import names
@@ -174,9 +175,9 @@ def _worker_restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEv
         if entries := [entry for entry in counted if entry.index not in known or count(entry) > count(known[entry.index])]:
             yield KubeEvent(kind, reason, f"{_list_workers(entries)}; {remark}", _key(after, [(one.index, count(one)) for one in counted]))
 
-    yield from increase("Warning", "WorkerRestarted", lambda entry: entry.restarts, f"each worker has {max_restarts} restarts")
+    yield from increase("Warning", "WorkerRestarted", lambda entry: entry.restarts, f"each worker has {pluralize(max_restarts, 'restart')}")
     yield from increase("Normal", "WorkerDisrupted", lambda entry: entry.disruptions, "disruptions do not count as restarts")
-    yield from increase("Warning", "WorkerGaveUp", lambda entry: entry.gave_up, f"no restarts left of {max_restarts}")
+    yield from increase("Warning", "WorkerGaveUp", lambda entry: entry.gave_up, f"no restarts left out of {max_restarts}")
 
 
 def _list_workers(entries: list[WorkerIndex]) -> str:
@@ -204,7 +205,7 @@ def _round(before: Status, after: Status) -> Iterator[KubeEvent]:
     is_same_minute = old_time is not None and old_time.replace(second=0) == new.observed_time.replace(second=0)
     if closed.round > last_closed and not is_same_minute:
         metric = f", {new.metric_display}" if new.metric_display else ""
-        updates = f"{closed.accepted} updates, {closed.required} required"
+        updates = f"{pluralize(closed.accepted, 'update')}, {closed.required} required"
         yield KubeEvent("Normal", "RoundCompleted", f"round {closed.round}/{new.total_rounds} took {closed.seconds} s: {updates}{metric}")
 
 

@@ -79,7 +79,7 @@ def _coordinator_state(status: Status, job: Job, observed: Observation, pod: Job
         return starting, f"{name} is being created"
     if pod.ready and not has_ended(pod, now):
         if run_has_ended(status, observed, now):
-            return Reason.READY, f"{name} has finished the run and waits up to {job.spec.metrics.linger_seconds} s for its last scrape"
+            return Reason.READY, f"{name} has finished the run and is waiting up to {job.spec.metrics.linger_seconds} s for its last scrape"
         return Reason.READY, f"{name} is ready at {names.coordinator_address(job)}"
     if problem := bucket_problem(status, observed, now):
         return Reason.BUCKET_UNAVAILABLE, f"{name}: {problem[:_MESSAGE_CHARS]}; {_bucket_remedy(job)}"

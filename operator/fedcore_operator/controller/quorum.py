@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.engine.restart_policy import Cause
 from fedcore.protocol.reasons import Phase
 from fedcore.spec.status import QuorumStatus
@@ -93,7 +94,7 @@ def _set_quorum_met(status: Status, job: Job, observed: Observation, present: in
     stays_down = is_forbidden(status) and observed.pods.get(None, status.coordinator.attempt) is None
     if poll is None and not stays_down and _was_polled_recently(status, now):
         return status  # the operator has just restarted; the condition is still current
-    details = [f"{present} of {job.spec.needed_workers[1]} workers are ready, {needed} are required"]
+    details = [f"{present} of {count(job.spec.needed_workers[1], 'worker is', 'workers are')} ready, {count(needed, 'is', 'are')} required"]
     state: State
     if poll is not None and _is_met(poll.progress, was_met=was_met):
         state, reason = "True", Reason.ENOUGH
@@ -106,7 +107,10 @@ def _set_quorum_met(status: Status, job: Job, observed: Observation, present: in
         details.append("the coordinator does not answer the operator")
     progress = status.progress  # not the poll, which is newer: the message should not change more often than the progress
     if poll is not None and progress is not None and progress.round:
-        details.append(f"round {progress.display} has {progress.accepted} updates, {progress.registered} workers are registered")
+        details.append(
+            f"round {progress.display} has {count(progress.accepted, 'update')}, "
+            f"{count(progress.registered, 'worker is', 'workers are')} registered"
+        )
     elif poll is not None:
         details.append("the first round has not started")
     message = "; ".join(filter(None, (*details, pending_workers(status, job, observed))))

@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
 from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, Cause, GaveUp, Record, RestartPolicy, after_end
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
@@ -62,7 +63,7 @@ def _next_coordinator(status: Status, job: Job, end: AttemptEnd, now: datetime) 
     message = describe_exit(names.pod_name(job, None, entry.attempt), end.exit)
     if end.cause is Cause.FATAL:
         return fail(status, job, EndReason.NON_RETRYABLE_EXIT, message, now)
-    used = f"{message}; {entry.restarts} of {job.spec.coordinator.max_restarts} restarts used"
+    used = f"{message}; {entry.restarts} of {count(job.spec.coordinator.max_restarts, 'restart')} used"
     return fail(status, job, EndReason.COORDINATOR_FAILED, used, now)
 
 

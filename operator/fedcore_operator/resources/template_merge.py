@@ -66,9 +66,9 @@ def template_problems(spec: Spec) -> list[str]:
     problems += _claim_problems(spec.workers.state_claim_template, "spec.workers.stateClaimTemplate")
     workers, checkpoint = spec.workers, spec.coordinator.checkpoint
     if spec.client_privacy is not None and checkpoint.ephemeral:
-        problems.append("spec.privacy: a new pod would forget the budget that is spent; remove coordinator.checkpoint.ephemeral")
+        problems.append("spec.privacy: a new pod would forget the budget already spent; remove coordinator.checkpoint.ephemeral")
     if spec.privacy_plan is not None and workers.own_slots and workers.state_claim_template is None and workers.state_claim_name is None:
-        problems.append("spec.privacy: a new pod would forget the budget that is spent; set workers.stateClaimTemplate or stateClaimName")
+        problems.append("spec.privacy: a new pod would forget the budget already spent; set workers.stateClaimTemplate or stateClaimName")
     return problems
 
 

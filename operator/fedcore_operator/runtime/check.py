@@ -160,7 +160,7 @@ class _Preflight:
                 return {check: cause}
             if cause not in {*STARTING, "Pending", "Running", "Completed", *reported}:
                 reported.add(cause)
-                self._report(CheckResult("waiting", f"{check}: {cause}; if this lasts, {_remedy(check, profile)}"))
+                self._report(CheckResult("waiting", f"{check}: {cause}; if this persists, {_remedy(check, profile)}"))
             if not await self._wait():
                 return {check: cause}
 

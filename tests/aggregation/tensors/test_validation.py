@@ -178,7 +178,7 @@ def test_check_file_continues_after_short_reads(files):
 
 def test_check_file_raises_an_error_if_the_file_is_too_short(files):
     data = files.pack(TENSORS)
-    with pytest.raises(EOFError, match="1 bytes too early"):
+    with pytest.raises(EOFError, match="1 byte too early"):
         check_file(files.read_at(data), len(data) + 1)
 
 

@@ -335,8 +335,8 @@ def test_a_queued_job_has_no_deadline_and_may_lack_its_scheduler():
     assert text.startswith("Job mnist has been queued for 90 s: ")
     assert "Insufficient nvidia.com/gpu" in text
     assert "StartupDeadlineExceeded" not in text
-    assert "scheduler gang runs" not in text
-    assert "scheduler gang runs" in told(raw, [{**pod(index), "spec": {}} for index in range(4)])
+    assert "scheduler gang is running" not in text
+    assert "scheduler gang is running" in told(raw, [{**pod(index), "spec": {}} for index in range(4)])
 
 
 def test_a_complete_job_leaves_nothing_to_do():

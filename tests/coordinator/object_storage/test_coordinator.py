@@ -167,7 +167,7 @@ def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(t
         assert outage.reached.wait(60)
         assert (pod.options.run_dir / "versions" / "000001.json").exists()
         assert worker.task(0.0)["kind"] == "wait"
-        with pytest.raises(Exception, match="version 1 does not exist"):
+        with pytest.raises(Exception, match="version 1 no longer exists"):
             worker.rpc.fedcore.weights(worker.session, 1)
         outage.end.set()
         assert pod.exit_code.result(60) == 1
@@ -275,7 +275,9 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
     for continuations in (0, 1):
         other = Pod(tmp_path / f"other-{continuations}", rounds, uid="second", code="image=b", continuations=continuations)
         assert main.run(other.options) == 2
-        assert f"{URL} contains a run of other code (image=a, not image=b); this job cannot continue it" in other.termination["message"]
+        assert (
+            f"{URL} contains a run with different code (image=a, not image=b); this job cannot continue it" in other.termination["message"]
+        )
         assert other.termination["reason"] == "PrefixInUse"
     assert manifest() == before
 

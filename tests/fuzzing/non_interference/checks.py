@@ -74,7 +74,7 @@ def _listed_names(history, message):
 
 
 def _documented_bits(history, sent):
-    """Yield for each move what docs/disclosure.md allows its messages to show about the records."""
+    """Yield for each move what docs/explanation/disclosure.md allows its messages to show about the records."""
     unknown = {name for name in ("samples", "eval_samples") for messages in sent for one in messages if one.get(f"{name}_unknown")}
     for move, messages in zip(history.moves, sent, strict=True):
         bits = set()

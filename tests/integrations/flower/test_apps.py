@@ -268,7 +268,7 @@ DIRECT = """
         (server("FedAdam()"), ["--simulate"], "run it without simulation"),
         (server("FedAdam()"), ["quorum.percent=50"], "every node that it selects must reply"),
         (server("FedAdam()"), ["workers.maxSamples=4"], "maxSamples would not limit that"),
-        (server("FedAvg(min_available_nodes=5)"), ["--workers", 4], "needs 5 nodes, but there are 4"),
+        (server("FedAvg(min_available_nodes=5)"), ["--workers", 4], "needs 5 nodes, but the job has 4"),
         (server("FedAvg(fraction_evaluate=0.5)"), ["--workers", 4, SECURE], "4 train and 2 evaluate"),
     ],
     ids=["grid", "no strategy", "secure", "simulated", "quorum", "sample limit", "too few nodes", "samples differ"],

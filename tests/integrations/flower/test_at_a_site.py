@@ -35,7 +35,7 @@ def test_whole_replies_leave_a_site_only_in_a_detailed_job(method):
 def test_a_withheld_metric_cannot_be_read_as_the_weight(method):
     assert ask(method, DatasetRules(), "num-examples").samples == 200
     assert ask(method, DatasetRules(), "deaths", {"flower.weighted-by": "deaths"}).samples == 7, "the site has approved it"
-    with pytest.raises(DeclinedError, match="another metric than the job does"):
+    with pytest.raises(DeclinedError, match="a different metric than the job does"):
         ask(method, DatasetRules(), "deaths")
 
 

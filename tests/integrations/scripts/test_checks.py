@@ -38,8 +38,8 @@ others, optimizer = [optimizer], Wrapper(SGD(model.parameters(), 0.2))
 """
 BY_HAND = "optimizer.param_groups[0]['lr'] = 0.1 * (1 - epoch / count)"
 REFUSED = {
-    "a new optimizer": ("", "if epoch == 1: optimizer = SGD(model.parameters(), 0.01)", "another optimizer than"),
-    "a new model": ("", "if epoch == 1: model = copy.deepcopy(model); optimizer = SGD(model.parameters(), 0.1)", "another model than"),
+    "a new optimizer": ("", "if epoch == 1: optimizer = SGD(model.parameters(), 0.01)", "a different optimizer from"),
+    "a new model": ("", "if epoch == 1: model = copy.deepcopy(model); optimizer = SGD(model.parameters(), 0.1)", "a different model from"),
     "a head beside the model": ("optimizer.add_param_group({'params': nn.Linear(2, 2).parameters()})", "pass", "would never be sent"),
     "a scheduler that is not passed": ("scheduler = lr_scheduler.StepLR(optimizer, 1)", "pass", "pass that to fedcore.epochs"),
     "a rate set by hand for fewer epochs": ("count = 2", BY_HAND, "schedule is made for 2"),

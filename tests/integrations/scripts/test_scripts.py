@@ -169,7 +169,7 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
         ("samples=10 * (index + 1), ", "", "the number of samples is unknown"),
         ("fedcore.log(samples=10 * (index + 1), loss=index)", "break", "left its loop"),
         ("loss=index)", "loss=int('a secret'))", "^ValueError at train.py:17$"),
-        ("loss=index)", "loss=__import__('os')._exit(3))", "exited with the code 3"),
+        ("loss=index)", "loss=__import__('os')._exit(3))", "exited with code 3"),
     ],
 )
 def test_mistakes_are_named(tmp_path, old, new, message):
@@ -225,6 +225,6 @@ def test_an_approval_covers_the_arguments(change):
 def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
     before, after = ((EXAMPLES / f"{name}_{kind}.py").read_text().splitlines() for kind in ("alone", "federated"))
     changed = [line for line in list(difflib.unified_diff(before, after, n=0))[2:] if line[0] in "+-"]
-    shown = (ROOT / "docs/scripts.md").read_text().partition(f"{name}_federated.py")[2].split("```")[1].splitlines()
+    shown = (ROOT / "docs/guides/scripts.md").read_text().partition(f"{name}_federated.py")[2].split("```")[1].splitlines()
     assert [line for line in shown if line.startswith(("+", "-"))] == [line for line in changed if line != "+"]
     assert len(changed) <= 4

@@ -20,7 +20,7 @@ def pending(reason, message=""):
     [
         pytest.param(make_pod(), {}, {}, "Ready", "is ready at mnist.ns.svc:8470", id="ready"),
         pytest.param(
-            make_pod(), {"poll": make_poll(phase="Succeeded")}, {}, "Ready", "waits up to 45 s for its last scrape", id="run ended"
+            make_pod(), {"poll": make_poll(phase="Succeeded")}, {}, "Ready", "is waiting up to 45 s for its last scrape", id="run ended"
         ),
         pytest.param(make_pod(), {"poll": make_poll(age=31, phase="Failed")}, {}, "Ready", "is ready at", id="run ended, but poll too old"),
         pytest.param(None, {}, {}, "Starting", "is being created", id="not created yet"),

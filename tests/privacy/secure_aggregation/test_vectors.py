@@ -1,4 +1,4 @@
-"""The published test vectors, and a second implementation of a member's masks from the text of docs/privacy.md."""
+"""The published test vectors, and a second implementation of a member's masks from the text of docs/reference/protocol.md."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ def test_problems_name_the_cause_of_each(board):
     close(board, 2, 1)
     feed(board, 4, "update", round=1, worker="worker-1", result="stale", round_trip_s=4.0)
     assert list(board.problems(START)) == [
-        "worker-1 was late in round 1: a task takes it 4.0 s, and the round closed after 1.5 s",
+        "worker-1 was late in round 1: its task takes 4.0 s, and the round closed after 1.5 s",
         "worker-2 is missing: killed (exit 137), restart 1 of 3",
     ]
     open_round(board, 5, 2)

@@ -1,4 +1,4 @@
-# Prometheus rules. The chart wraps this file in a PrometheusRule; without Kubernetes, list it in rule_files (docs/monitoring.md).
+# Prometheus rules. The chart wraps this file in a PrometheusRule; without Kubernetes, list it in rule_files (docs/guides/monitoring.md).
 # Series are aggregated by (namespace, federatedjob), so that an alert outlives the pod that caused it.
 # Tests: tests/dashboards/test_rules.py, with a history for each alert in tests/dashboards/rules_test.yaml.
 groups:

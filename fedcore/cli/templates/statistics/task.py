@@ -3,8 +3,8 @@
 Each worker sends sums, and the strategy computes the rest from their totals. Store measurements as integers, such as years or tenths of
 a unit.
 
-The totals are exact, so a count of 1 in them is one patient. Use wider bins for real data, or the built-in job in docs/statistics.md,
-which suppresses small counts.
+The totals are exact, so a count of 1 in them is one patient. Use wider bins for real data, or the built-in job in
+docs/guides/statistics.md, which suppresses small counts.
 """
 
 import numpy as np

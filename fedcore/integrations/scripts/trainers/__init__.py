@@ -21,7 +21,7 @@ def federate(trainer: _T, *, share: Share | None = None) -> _T:
 
     The call then lasts for the whole job, whatever number of epochs the script asks for. Between rounds, the global model is loaded and
     evaluated on the trainer's validation data; at the end, the model holds the final global model. The optimizer, the schedule and the
-    order of the data continue from round to round, and survive a restart. See docs/scripts.md.
+    order of the data continue from round to round, and survive a restart. See docs/guides/scripts.md.
 
     Parameters
     ----------
@@ -46,7 +46,7 @@ def federate(trainer: _T, *, share: Share | None = None) -> _T:
     known = {("transformers", "Trainer"), ("lightning", "Trainer"), ("pytorch_lightning", "Trainer"), ("keras", "Model")}
     package = next((package for package, _ in classes & known), None)
     if package is None:
-        raise TypeError(f"federate takes a Trainer of transformers or Lightning, or a Keras model, not {type(trainer).__name__}")
+        raise TypeError(f"federate takes a transformers or Lightning Trainer, or a Keras model, not {type(trainer).__name__}")
     if (job := current_job()) is None:
         return trainer
     refuse(job.processes > 1 or getattr(trainer, "world_size", 1) > 1, "a trainer with several processes", ONE_PROCESS)

@@ -171,7 +171,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         super().on_train_batch_end(batch, logs)
-        refuse(self.model.stop_training, "a callback that stops the training", EARLY_STOPPING)
+        refuse(self.model.stop_training, "a callback that stops training", EARLY_STOPPING)
         if not self._training.report(min(1.0, (batch + 1) / self._adapter.num_batches)):
             self.model.stop_training = self._stopped = True
 
@@ -180,7 +180,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         if self._stopped:
             self._adapter.on_epoch_end()
         super().on_epoch_end(self._epoch, logs)
-        refuse(self.model.stop_training, "a callback that stops the training", EARLY_STOPPING)
+        refuse(self.model.stop_training, "a callback that stops training", EARLY_STOPPING)
         self._training.log(loss=float(logs["loss"]))
         self._epoch = next(self._epochs, None)
         self.model.stop_training = self._epoch is None

@@ -126,7 +126,7 @@ class _LightningEpochs:
         fit.advance()
         fit.on_advance_end()
         fit.on_iteration_done()
-        refuse(trainer.should_stop, "a callback that stops the training", EARLY_STOPPING)
+        refuse(trainer.should_stop, "a callback that stops training", EARLY_STOPPING)
         self._training.log(loss=float(self._loss) / self._losses if self._losses else None)
 
     def _after_batch(self, trainer: Any, module: Any, outputs: Any, _batch: Any, index: int) -> None:

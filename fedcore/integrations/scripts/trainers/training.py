@@ -6,6 +6,7 @@ import math
 import os
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import count
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
 from fedcore.integrations.scripts.schedules import with_schedules
 from fedcore.metrics import ratio
@@ -32,7 +33,9 @@ def refuse(condition: object, option: str, advice: str) -> None:
 def require(package: str, owner: Any, *attributes: str) -> None:
     """Raise `TaskSetupError` if the installed version of a package lacks attributes that are not public."""
     if missing := [name for name in attributes if not hasattr(owner, name)]:
-        raise TaskSetupError(f"fedcore.federate does not support this version of {package}, which has no {missing[0]}; see docs/scripts.md")
+        raise TaskSetupError(
+            f"fedcore.federate does not support this version of {package}, which has no {missing[0]}; see docs/reference/scripts.md"
+        )
 
 
 def job_epochs() -> float:
@@ -110,6 +113,6 @@ class Training(Loop):
         if self._schedule is not None and 0 <= self._schedule[1] < epochs - ROUNDING:
             option, length = self._schedule
             raise error(
-                f"the job has {epochs:g} epochs, but the learning rate schedule is made for {length:g}; "
+                f"the job has {count(epochs, 'epoch')}, but the learning rate schedule is made for {length:g}; "
                 f"set {option} to {math.ceil(epochs - ROUNDING)} and make the schedule as long, or reduce spec.rounds"
             )

@@ -66,7 +66,7 @@ def _check(trainer: Any, checkpoint: Any) -> None:
     refuse(stops, "EarlyStoppingCallback", EARLY_STOPPING)
     refuse(args.load_best_model_at_end, "load_best_model_at_end", "it would replace the global model with a local one; remove it")
     refuse(args.push_to_hub, "push_to_hub", "every worker would publish its local models; remove it")
-    refuse(args.auto_find_batch_size, "auto_find_batch_size", "it starts the training again; set per_device_train_batch_size")
+    refuse(args.auto_find_batch_size, "auto_find_batch_size", "it restarts training; set per_device_train_batch_size")
     refuse(trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled, "DeepSpeed or FSDP", "each process must hold the whole model")
 
 
@@ -103,7 +103,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
                     trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
                 has_begun = False
                 self._continue_epoch(steps_per_epoch, arguments)
-                refuse(trainer.control.should_training_stop, "a callback that stops the training", EARLY_STOPPING)
+                refuse(trainer.control.should_training_stop, "a callback that stops training", EARLY_STOPPING)
             self._training.log(loss=float(self._loss) / (trainer.state.global_step - self._first_step))
         trainer.control.should_training_stop = True
 

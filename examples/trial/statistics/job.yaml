@@ -1,0 +1,18 @@
+# Table 1: the patients in each arm. See docs/tutorials/study.md.
+apiVersion: fedcore.dev/v1alpha1
+kind: FederatedJob
+metadata:
+  name: gum-statistics
+spec:
+  study:
+    title: Describe the patients
+    purpose: Compare the arms of the trial at enrollment.
+    contact: Study office, study@example.org
+  task:
+    analysis: statistics
+    dataset: gums
+    parameters:
+      by: "arm: [control, treated]"
+      columns: "{age: number, bleeding: number, pocket_depth: number, plaque: number}"
+  workers:
+    replicas: 3
