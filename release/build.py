@@ -1,4 +1,4 @@
-"""Build everything that a release consists of into dist/ (`make release`). docs/publishing.md tells how to publish it.
+"""Build everything that a release consists of into dist/ (`make release`). docs/development/publishing.md tells how to publish it.
 
     python release/build.py [--downloads URL] [--without PART ...] [-- OPTIONS OF images/build.py]
 
@@ -31,6 +31,7 @@ sys.path.insert(0, str(ROOT))
 from images.build import IMAGES, version  # noqa: E402 - the path comes first
 
 DIST = ROOT / "dist"
+LOCK = f"--constraint={ROOT / 'requirements.lock'}"
 PARTS = ("packages", "charts", "plugin", "images")
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
 KREW = """\
@@ -56,6 +57,9 @@ def build_packages() -> None:
     os.environ["FEDCORE_RELEASE"] = "1"  # PyPI refuses local versions
     _run("uv", "build", "--quiet", "--out-dir", DIST, ROOT)
     (DIST / ".gitignore").unlink(missing_ok=True)
+    for wheel in list(DIST.glob("*-linux_*.whl")):  # PyPI accepts only Linux wheels whose tag names the C library that they need
+        _run("uv", "tool", "run", "--quiet", LOCK, "--with=patchelf", "auditwheel", "repair", f"--wheel-dir={DIST}", wheel)
+        wheel.unlink()
 
 
 def build_charts() -> None:
@@ -71,8 +75,7 @@ def build_plugin(downloads: str) -> None:
         # An environment of its own, because PyInstaller packs all that it finds.
         python = Path(folder) / "environment/bin/python"
         _run("uv", "venv", "--quiet", f"--python={sys.executable}", python.parents[1])
-        lock = f"--constraint={ROOT / 'requirements.lock'}"
-        _run("uv", "pip", "install", "--quiet", f"--python={python}", lock, f"{ROOT}[report,s3]", "pyinstaller")
+        _run("uv", "pip", "install", "--quiet", f"--python={python}", LOCK, f"{ROOT}[report,s3]", "pyinstaller")
         script = Path(folder) / "kubectl-fedjob.py"
         script.write_text("from fedcore.cli.fedjob.main import main\n\nmain()\n", encoding="utf-8")
         # Subcommands are imported when they run, so PyInstaller does not see them.

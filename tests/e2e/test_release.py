@@ -34,6 +34,7 @@ def dist(operator_image, tmp_path_factory):
 def test_the_wheel_runs_a_job(dist, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "environment"], check=True)
     (wheel,) = dist.glob("*.whl")
+    assert "manylinux" in wheel.name, "PyPI refuses other Linux wheels"
     program = tmp_path / "environment/bin"
     subprocess.run([program / "python", "-m", "pip", "install", "--quiet", wheel], check=True)
     subprocess.run([program / "fedcore", "init", "first", "-C", tmp_path], check=True)
