@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def count(number: float, singular: str, plural: str | None = None, *, commas: bool = False) -> str:
+def count(number: int | float, singular: str, plural: str | None = None, *, commas: bool = False) -> str:  # noqa: PYI041
     """Return a number with the words that agree with it: ``1 round``, ``0.5 epochs``. ``commas`` separates thousands."""
     shown = f"{number:g}" if isinstance(number, float) else format(number, "," if commas else "")
     return f"{shown} {singular}" if shown == "1" else f"{shown} {plural or singular + 's'}"

@@ -261,7 +261,7 @@ class LivePage:
             results = f"`kubectl fedjob report {self._job} {n}` fetches the results and writes the report."
         else:
             names = {"n": "", "logs": f"fedcore logs {location}", "again": "run the job again"}
-            results = f"The results are in {location}, with the report in {REPORT}. `fedcore report {location}` writes it again."
+            results = f"The results are in {location}, with the report in {REPORT}. `fedcore report {location}` regenerates it."
         messages = []
         if end.phase is not Phase.SUCCEEDED:
             explanation = explain_end(self._job, end.phase, end.reason, end.message, done, seconds)

@@ -98,7 +98,10 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
         if missing := [column for column in (checked.person, *(checked.columns or ())) if column and column not in table.columns]:
             raise ValueError(f"{path} has no column {', '.join(missing)}; its columns: {', '.join(table.columns)}")
         saved = f"; its format is saved in {_write_format(path, table_format)}" if table_format else ""
-    return f"{path}, with {count(len(table), 'row', commas=True)} and the columns {', '.join(table.columns)}{saved}"
+    offered = [column for column in (table.columns if checked.columns is None else checked.columns) if column != checked.person]
+    withheld = ", ".join(column for column in table.columns if column not in offered)
+    columns = ", ".join(offered) + (f" and withholds {withheld}" if withheld else "")
+    return f"{path}, with {count(len(table), 'row', commas=True)}; for built-in analyses, it offers the columns {columns}{saved}"
 
 
 def _write_format(path: Path, settings: Mapping[str, Any]) -> Path:

@@ -210,6 +210,12 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
     assert (tmp_path / "site.yaml.old").read_text() == POLICY
 
 
+def test_adding_a_dataset_says_which_columns_are_offered(site, tmp_path):
+    (tmp_path / "stays.csv").write_text("id,age,ward\n1,63,a\n")
+    assert "offers the columns age, ward and withholds id" in site("add-dataset", "stays", "stays.csv", "--person", "id")[1]
+    assert "offers the columns age and withholds id, ward" in site("add-dataset", "stays", "--columns", "age")[1]
+
+
 def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
     assert "no sandbox" in site("allow-code", "Head of IT")[1]
     assert (site("allow-code")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (2, ("Head of IT",))

@@ -28,6 +28,7 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     for text in "Study office", "Find risk factors.", "Columns ill, age", "totals over your records", "trust the organizer", "north, south":
         assert text in plain
     assert job.offer.cohort.fingerprint in plain
+    assert "Formula ill ~ age" in plain
     assert not re.search("entrypoint|slot|epoch|worker|coordinator|SHA|round|release|Fewest", plain)
 
 

@@ -140,7 +140,7 @@ def test_commands_of_transcripts_are_commands(block):
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_commands_in_running_text_exist(page):
     targets = set(re.findall(r"^([a-z0-9-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
-    for text in page.code:
+    for text in (command for line in page.code for command in line.split(" | ")):
         words = text.replace("\\|", "|").split()
         if of(words, "make") and len(words) > 1:
             named = [word for word in words[1:] if re.fullmatch(r"[a-z0-9-]+", word)]
