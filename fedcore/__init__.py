@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from fedcore.local.api.runs import Run, run
 
     __version__ = _build_version()
+    """The version of FedCore, with a checksum of its sources."""
 else:
 
     def __getattr__(name: str) -> object:

@@ -35,7 +35,7 @@ class Statistics:
     def __init__(self, context: Context) -> None:
         question, rules = read_question(context.parameters), context.dataset
         if rules is None:
-            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/guides/statistics.md")
+            raise TaskSetupError("the worker needs a --policy with a dataset; see docs/reference/site-policy.md")
         _disclosure(context.parameters).enforce(rules)
         if context.data_dir is None:
             raise TaskSetupError("the worker has no data: set the dataset's path to a .csv or .parquet file, or to a folder of them")
