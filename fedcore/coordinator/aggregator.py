@@ -26,7 +26,7 @@ from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
 from fedcore.aggregation.tensors.update import ModelBytes, Update
-from fedcore.aggregation.tensors.validation import Checked, check_file
+from fedcore.aggregation.tensors.validation import Checked, assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.aggregation.transforms.similarity import Comparison, compare_updates
 from fedcore.aggregation.transforms.transform import apply_on_server
@@ -427,7 +427,8 @@ def _read_request(stored: StoredVersion) -> RequestFile | None:
 
 def _blank_reply(request: RequestFile) -> BaseVersion:
     body = request.blank_reply().body
-    checked = check_file(memory_reader(body), body.nbytes, any_values=True)
+    has_values = "mean" in request.call.reductions
+    checked = check_file(memory_reader(body), body.nbytes, any_values=True) if has_values else assume_zeros(request.reply_layout)
     assert isinstance(checked, Checked)
     return BaseVersion(checked, memory_reader(body), memory=body)
 

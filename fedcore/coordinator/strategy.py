@@ -23,7 +23,7 @@ from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import memory_reader
 from fedcore.aggregation.tensors.request import RequestFile
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, check_file, read_exactly
+from fedcore.aggregation.tensors.validation import PIECE_BYTES, Checked, assume_zeros, check_file, read_exactly
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.errors import StrategyFailedError
@@ -210,10 +210,11 @@ class StrategyAggregator(Aggregator):
         try:  # validate the answer: it comes from user code, which must not write arbitrary files
             notes, (model, own, *contents) = _NOTES.validate_python(head["notes"]), (memoryview(body) for body in given)
             results = dict(zip(head["results"], contents, strict=True))
-            checked = check_file(memory_reader(model), model.nbytes, any_values=True)
+            request = RequestFile.read(WeightsFile(given[0]))
+            # Replies to a request are added to its blank reply, so only a plain model is the base of a sum.
+            checked = check_file(memory_reader(model), model.nbytes, any_values=True) if request is None else _check_request(request)
             if not (isinstance(checked, Checked) and all(map(FILE_NAME.fullmatch, results))):
                 raise ValueError(getattr(checked, "detail", "invalid file name"))  # noqa: TRY301 - one message for all cases
-            request = RequestFile.read(WeightsFile(given[0], checked.layout))
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
         if request is not None and notes.needs_all:
@@ -250,6 +251,13 @@ class StrategyAggregator(Aggregator):
                 f"secure aggregation would round the sum of {first_names(rounded, 5)} from {request.call.method}(); "
                 f"start a new run with a transport.exactBytes of at least {needed}"
             )
+
+
+def _check_request(request: RequestFile) -> Checked:
+    for tensor in request.file.layout.tensors:
+        if tensor.dtype == "BOOL" and request.file.tensor(tensor.name).view("u1").max(initial=0) > 1:
+            raise ValueError(f"tensor {tensor.name!r} has dtype bool, but bytes other than 0 and 1")
+    return assume_zeros(request.file.layout)
 
 
 def _write_model(checked: Checked, header: memoryview, model: memoryview, write: Write) -> Checked:

@@ -441,20 +441,44 @@ void fedcore_add_histogram(Pair *restrict sums, const int32_t *restrict members,
     }
 }
 
-static INLINE double score(Pair sums, const double *limits)
+static INLINE double score(uint64_t gradients, uint64_t hessians, const double *limits)
 {
-    double gradient = (double)(int64_t)sums[0] * limits[0], hessian = (double)(int64_t)sums[1] * limits[1];
-    return (int64_t)sums[1] > 0 && hessian >= limits[3] ? gradient / (hessian + limits[2]) * gradient : -__builtin_inf();
+    double gradient = rounded((int64_t)gradients) * limits[0], hessian = rounded((int64_t)hessians) * limits[1];
+    double gain = gradient / (hessian + limits[2]) * gradient;
+    uint64_t bits, enough = -(uint64_t)(((int64_t)hessians > 0) & (hessian >= limits[3]));
+    memcpy(&bits, &gain, sizeof bits);
+    return double_of((bits & enough) | (0xfff0000000000000u & ~enough)); /* else minus infinity; a branch would prevent vectorization */
 }
 
-/* Write the sum of the scores of both children for each candidate split (splits.py). `below` has the running sums of the bins. `limits` has
- * the units of gradient and Hessian, the penalty, and the smallest Hessian. */
-void fedcore_score_splits(double *restrict scores, const Pair *restrict below, const Pair *restrict total, const int64_t *restrict candidates,
-                          int64_t count, const double *restrict limits)
+/* Return the first of the best candidate splits (splits.py) and store its gain, or return -1 if none exceeds `*gain`. `below` receives the
+ * running sums of the bins. `limits` has the units of gradient and Hessian, the penalty, and the smallest Hessian. */
+WIDEST int64_t fedcore_best_split(double *restrict gain, Pair *restrict below, const Pair *restrict histogram, const uint64_t *restrict total,
+                                  const int64_t *restrict candidates, const double *restrict limits, int64_t bins, int64_t count)
 {
     const int64_t *starts = candidates, *stops = starts + count, *missing = stops + count;
-    for (int64_t i = 0; i < count; i++) {
-        Pair right = below[stops[i]] - below[starts[i]] + below[missing[i] + 1] - below[missing[i]];
-        scores[i] = score(*total - right, limits) + score(right, limits);
+    double parent = score(total[0], total[1], limits), best = *gain;
+    int64_t chosen = -1;
+    Pair sum = below[0] = (Pair){0, 0};
+    for (int64_t i = 0; i < bins; i++)
+        below[i + 1] = sum += histogram[i];
+    below[bins + 1] = sum;
+    for (int64_t start = 0; start < count && parent >= 0; start += BLOCK) {
+        int64_t n = smaller(count - start, BLOCK);
+        uint64_t gradients[BLOCK], hessians[BLOCK];
+        double gains[BLOCK];
+        for (int64_t i = 0, k = start; i < n; i++, k++) {
+            Pair right = below[stops[k]] - below[starts[k]] + below[missing[k] + 1] - below[missing[k]];
+            gradients[i] = right[0];
+            hessians[i] = right[1];
+        }
+        for (int64_t i = 0; i < n; i++)
+            gains[i] = score(total[0] - gradients[i], total[1] - hessians[i], limits) + score(gradients[i], hessians[i], limits) - parent;
+        for (int64_t i = 0; i < n; i++)
+            if (__builtin_expect(gains[i] > best, 0)) {
+                best = gains[i];
+                chosen = start + i;
+            }
     }
+    *gain = best;
+    return chosen;
 }

@@ -57,7 +57,7 @@ class Kernels:
         self._narrow = bind("narrow", _ADDRESS, *[_COUNT] * 4, *[_ADDRESS] * 3, returns=_COUNT)
         self._split_rows = bind("split_rows", _ADDRESS, _COUNT, _ADDRESS, ctypes.c_float, _COUNT, _ADDRESS, returns=_COUNT)
         self._find_bins = bind("find_bins", _ADDRESS, _COUNT, _ADDRESS, _COUNT, _ADDRESS, ctypes.c_int32, ctypes.c_int32)
-        self._score_splits = bind("score_splits", *[_ADDRESS] * 4, _COUNT, _ADDRESS)
+        self._best_split = bind("best_split", *[_ADDRESS] * 6, _COUNT, _COUNT, returns=_COUNT)
         self._add_histogram = bind("add_histogram", _ADDRESS, _ADDRESS, _COUNT, *[_ADDRESS] * 3, _COUNT)
 
     def add(self, sums: Array, units: Array, loads: Array, values: Array, exponents: Array, samples: int) -> Array:
@@ -167,15 +167,16 @@ class Kernels:
         """
         self._add_histogram(_address(sums), _address(members), members.size, *map(_address, (derivatives, bins, firsts)), firsts.size)
 
-    def score_splits(self, below: Array, total: Array, candidates: Array, limits: Array) -> Array:
-        """Return the sum of both children's scores for each candidate, as float64 of shape (k,).
+    def best_split(
+        self, below: Array, histogram: Array, total: Array, candidates: Array, limits: Array, min_gain: float
+    ) -> tuple[int, float]:
+        """Return the index and gain of the best candidate, and fill ``below``. The index is -1 if no gain exceeds ``min_gain``.
 
-        ``below``, ``total`` and ``candidates`` are int64 of shapes (bins + 2, 2), (2,) and (3, k), and ``limits`` is float64 of shape (4,).
+        The first four arrays are int64 of shapes (bins + 2, 2), (bins, 2), (2,) and (3, k), and ``limits`` is float64 of shape (4,).
         `fedcore.models.boosting.splits.SplitFinder` describes them.
         """
-        scores = np.empty(candidates.shape[1])
-        self._score_splits(*map(_address, (scores, below, total, candidates)), scores.size, _address(limits))
-        return scores
+        gain, arrays = _DOUBLE(min_gain), map(_address, (below, histogram, total, candidates, limits))
+        return self._best_split(ctypes.byref(gain), *arrays, len(histogram), candidates.shape[1]), gain.value
 
 
 def load(folder: Path) -> Kernels | None:

@@ -90,7 +90,7 @@ class RequestFile:
         if REQUEST not in file.layout.indices:
             return None
         try:
-            call = Call.model_validate_json(file.tensors()[REQUEST].tobytes())
+            call = Call.model_validate_json(file.tensor(REQUEST).tobytes())
         except ValidationError as error:
             raise WeightsFormatError(f"the strategy's request is malformed: {error.errors()[0]['msg']}") from None
         if not {tensor.dtype for tensor in call.reply.values()} <= DTYPES.keys():

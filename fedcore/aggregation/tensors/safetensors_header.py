@@ -111,7 +111,7 @@ class Layout:
         return cls._parse(bytes(header))
 
     @classmethod
-    @lru_cache(maxsize=2)  # all workers send the global model's header
+    @lru_cache(maxsize=4)  # all workers send the same header; a strategy also has those of its request and state
     def _parse(cls, raw: bytes) -> Layout:
         expected = header_size(raw) if len(raw) >= PREFIX_BYTES else PREFIX_BYTES
         if len(raw) != expected:
@@ -134,7 +134,7 @@ class Layout:
         """
         placed, end = [], 0
         for tensor in tensors:
-            placed.append(replace(tensor, offset=end, nbytes=tensor.values * DTYPE_BITS[tensor.dtype] // 8))
+            placed.append(Tensor(tensor.name, tensor.dtype, tensor.shape, end, tensor.values * DTYPE_BITS[tensor.dtype] // 8))
             end += placed[-1].nbytes
         present = dict.fromkeys(tensor.name for tensor in placed)
         listed = dict.fromkeys(name for name in (self.names if names is None else names) if name in present)

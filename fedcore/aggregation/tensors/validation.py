@@ -306,6 +306,11 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
         buffer = buffer[size:]
 
 
+def assume_zeros(layout: Layout) -> Checked:
+    """Return what `check_file` finds in a file of zeros. That also serves for a file whose values are never summed."""
+    return Checked(layout, tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors))
+
+
 def check_file(read_at: ReadAt, size_bytes: int, base: BaseVersion | None = None, *, any_values: bool = False) -> Checked | Rejected:
     """Check a complete file, such as a version after a restart or the initial weights; see `UpdateValidator`."""
     check = UpdateValidator(base, size_bytes=size_bytes, any_values=any_values)

@@ -70,7 +70,7 @@ class WeightsFile:
     def encode(cls, weights: Weights, roles: Mapping[str, str] | None = None, buffer: bytearray | None = None) -> WeightsFile:
         """Return a new file with these tensors, keeping their shapes and dtypes, and with their roles if they are known.
 
-        It is written to ``buffer`` if that has the right size.
+        It is written to ``buffer`` if that has the right size and holds none of the tensors.
 
         Raises
         ------
@@ -79,11 +79,12 @@ class WeightsFile:
         """
         given = {name: np.asarray(value) for name, value in weights.items()}
         layout, header = encode_header(given, roles)
-        if buffer is None or len(buffer) != len(header) + layout.data_bytes:
+        if buffer is None or len(buffer) != len(header) + layout.data_bytes or _holds_any(buffer, given):
             buffer = bytearray(len(header) + layout.data_bytes)  # filled in place: a second copy of a large model may not fit
         buffer[: len(header)] = header
         file = cls(buffer)
-        file.overwrite(given)
+        for tensor in layout.tensors:
+            file._view(tensor)[...] = given[tensor.name]
         return file
 
     def take_buffer(self) -> bytearray | None:
@@ -152,6 +153,10 @@ class WeightsFile:
         arrays = {name: self._array(self._layout.tensor(name)) for name in self._layout.names}
         self._lent = {tensor.name: arrays[tensor.name] for tensor in self._layout.tensors if tensor.dtype != "BF16"}
         return arrays
+
+    def tensor(self, name: str) -> Array:
+        """Return one array, with the shape and dtype that it has in `tensors`."""
+        return self._array(self._layout.tensor(name))
 
     def overwrite(self, weights: Weights, *, any_length: bool = False, method: str = "train") -> None:
         """Write these values to the file's tensors. With ``any_length``, the first axis of each may differ in length from before.
@@ -240,6 +245,11 @@ def _safetensors_dtype(name: str, value: Array) -> str:
 
 def _is_unchanged_view(value: object, view: Array, tensor: Tensor) -> bool:
     return value is view and view.shape == tensor.shape and view.dtype == DTYPES[tensor.dtype].numpy
+
+
+def _holds_any(buffer: bytearray, weights: Weights) -> bool:
+    whole = np.frombuffer(buffer, np.uint8)
+    return any(np.may_share_memory(value, whole) for value in weights.values())
 
 
 def _same_memory(value: Array, target: Array) -> bool:

@@ -80,23 +80,40 @@ class SplitFinder:
         order, total = np.arange(len(histogram)), self.total(histogram)
         for bins in self._sorted:
             order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
-        # The running sums wrap around, but their differences within a feature are exact.
-        below = np.zeros((len(order) + 2, 2), np.int64)
-        np.cumsum(histogram.take(order, 0) if self._sorted else histogram, axis=0, out=below[1:-1])
-        below[-1] = below[-2]
         candidates = self._candidates if histogram[self._bounds[1:] - 1].any() else self._distinct
-        if kernels is not None:
-            scores = kernels.score_splits(below, total, candidates[:3], np.array([*self._units, self._l2, self._min_child_weight]))
-        else:
-            right = _right_sums(below, *candidates[:3])
-            scores = self._score(total - right) + self._score(right)
-        if not self._is_enough(total) or not (gains := scores - self._score(total))[chosen := gains.argmax()] > min_gain:
+        ordered = histogram.take(order, 0) if self._sorted else np.require(histogram, requirements=["C", "A"])
+        below = np.empty((len(order) + 2, 2), np.int64)
+        chosen, gain = self._search(below, ordered, total, candidates[:3], min_gain)
+        if chosen < 0:
             return None
         start, stop, missing, feature, default_left = candidates[:, chosen].tolist()
         goes_right = np.zeros(len(order), bool)
         goes_right[order[start:stop]] = True
         right = _right_sums(below, start, stop, missing)
-        return BestSplit(float(gains[chosen]), feature, goes_right[self._bins(feature)], bool(default_left), right)
+        return BestSplit(gain, feature, goes_right[self._bins(feature)], bool(default_left), right)
+
+    def _search(
+        self,
+        below: NDArray[np.int64],
+        histogram: NDArray[np.int64],
+        total: NDArray[np.int64],
+        candidates: NDArray[np.int64],
+        min_gain: float,
+    ) -> tuple[int, float]:
+        """Return the index of the best candidate or -1, and its gain.
+
+        ``below`` receives the running sums. They wrap around, but their differences within a feature are exact.
+        """
+        if kernels is not None:
+            limits = np.array([*self._units, self._l2, self._min_child_weight], np.float64)
+            return kernels.best_split(below, histogram, total, candidates, limits, min_gain)
+        np.cumsum(histogram, axis=0, out=below[1:-1])
+        below[0], below[-1] = 0, below[-2]
+        if not self._is_enough(total):
+            return -1, min_gain
+        right = _right_sums(below, *candidates)
+        gains = self._score(total - right) + self._score(right) - self._score(total)
+        return (int(gains.argmax()), float(gains.max())) if gains.max() > min_gain else (-1, min_gain)
 
     def _bins(self, feature: int) -> NDArray[np.int64]:
         return np.arange(self._bounds[feature], self._bounds[feature + 1] - 1)
