@@ -162,6 +162,8 @@ def _describe_traffic(traffic: SiteTraffic, plain: Sequence[PlainTerms]) -> list
         lines.append(f"Quality measures, masked: {_names(sorted(traffic.masked_metrics))}.")
     if traffic.unmasked_metrics:
         lines.append(f"{count(traffic.metric_reports, 'set')} of quality measures, unmasked: {_names(sorted(traffic.unmasked_metrics))}.")
+    if traffic.unmasked_histograms:
+        lines.append(f"Histograms of the model's scores by outcome, unmasked, for {_names(sorted(traffic.unmasked_histograms))}.")
     if traffic.has_comparison:
         lines.append("Your comparison of the shared model with one trained here alone, unmasked.")
     samples, held_out = (sum(one[part] for one in traffic.samples.values()) for part in (0, 1))

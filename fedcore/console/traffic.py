@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
+from fedcore.metrics.statistic import reveals_scores
 from fedcore.privacy.secure_aggregation.metrics import STATISTIC, TRAIN_LOSS, metric_name
 from fedcore.sites.decision import WITHHELD
 
@@ -33,6 +34,8 @@ class SiteTraffic:
     has_initial_weights: bool = False
     masked_metrics: set[str] = field(default_factory=set)
     unmasked_metrics: set[str] = field(default_factory=set)
+    unmasked_histograms: set[str] = field(default_factory=set)
+    """The metrics that were sent as histograms of scores."""
     metric_reports: int = 0
     """Number of messages with unmasked metrics, including repeated ones."""
     has_comparison: bool = False
@@ -80,6 +83,7 @@ class SiteTraffic:
         names = [name for part in ("metrics", "statistics", "train_metrics") for name in report.get(part, ())]
         names += ["loss"] * (TRAIN_LOSS in report)
         self.unmasked_metrics.update(names)
+        self.unmasked_histograms.update(name for name, text in report.get("statistics", {}).items() if reveals_scores(text))
         self.metric_reports += bool(names)
         self.has_comparison |= any(one.get("metrics") for one in report.get("scores", ()))
 

@@ -31,17 +31,17 @@ def describe_terms(offer: Offer, policy: SitePolicy | None, grant: Grant | None,
         "work": ("evaluation only" if evaluates else f"{count(offer.rounds, 'round')}, up to {count(offer.epochs, 'epoch')} in each")
         + f"; {evaluations}",
         "slots": ", ".join(map(str, offer.indexes)) or "none",
-        "workers": str(offer.replicas if offer.cohort is None else offer.cohort.workers),
+        "workers": None if evaluates else str(offer.replicas if offer.cohort is None else offer.cohort.workers),
         "unequal work": _describe_unequal_work(offer),
         "start file": None if offer.initial_weights is None else f"{offer.initial_weights or 'yes'}, according to the hub",
-        "combined by": offer.algorithm,
+        "combined by": None if evaluates else offer.algorithm,
         "methods": ", ".join(offer.methods),
         "settings": ", ".join(f"{name}={value}" for name, value in offer.settings.items()),
         "visibility": "this site's metrics" if evaluates else "only the sum" if offer.masked else "each update",
         "also sent": policy and _describe_reveal(policy.reveal, offer, grant, decided=decided),
         "privacy": _describe_privacy(offer.privacy),
         "protection": _PROTECTED if grant is not None and grant.disclosure.level == "noisy" else _UNPROTECTED,
-        "warning": grant and grant.disclosure.warning,
+        "warning": None if evaluates else grant and grant.disclosure.warning,
         "sampling": f"{count(offer.per_round, 'worker')} in each round" if offer.per_round and offer.cohort is None else None,
     }
     rule = None if policy is None else policy.rule(offer.name)
@@ -71,7 +71,10 @@ def _describe_unequal_work(offer: Offer) -> str | None:
 
 
 def _describe_reveal(reveal: Reveal, offer: Offer, grant: Grant | None, *, decided: bool) -> str:
-    form = "only as sums" if offer.masked else "as this site's own values"
+    is_masked = offer.masked and not offer.evaluate_only
+    form = "only as sums" if is_masked else "as this site's own values"
+    if not is_masked and grant is not None and grant.disclosure.level == "detailed":
+        form += " (an AUC or a calibration as an unmasked histogram of scores, which can show one person's outcome)"
     is_choice = not decided and "metrics" not in reveal.model_fields_set
     names = () if grant is not None and not grant.disclosure.has_metrics else offer.metrics if is_choice else reveal.metrics
     metrics = f"the metrics {', '.join(names)}, {form}{', unless you withhold them' if is_choice else ''}" if names else "no metrics"

@@ -1,6 +1,9 @@
 """Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real runs."""
 
+import pytest
+
 from fedcore.console.receipt import make_receipt
+from fedcore.metrics import mean, roc_auc
 from fedcore.sites.decision import describe_withheld
 from fedcore.sites.gate.audit import AUDIT
 from fedcore.sites.policy import Reveal
@@ -118,3 +121,19 @@ def test_the_note_of_a_steward_who_declines_is_not_the_outcome(site):
     site.post(f"{REQUEST}/decline", note="Changed my mind.")
     site.look()
     assert rows(site)["Outcome"].endswith("provisional. Your site has declined it.")
+
+
+@pytest.mark.parametrize(("metric", "is_histogram"), [(mean([0.2, 0.7]), False), (roc_auc([0, 1], [0.2, 0.7], from_logits=False), True)])
+def test_unmasked_histograms_are_named(site, metric, is_histogram):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="detailed", columns=None)
+    site.log("sent", version=1, report={"statistics": {"score": metric.to_text()}})
+    assert ("Histograms of the model's scores by outcome, unmasked, for score." in rows(site)["What left"]) == is_histogram
+
+
+@pytest.mark.parametrize("level", ["aggregate", "detailed"])
+def test_a_validation_site_is_warned_of_histograms_before_it_approves(site, level):
+    site.set_policy(dataset={"allow": "detailed"})
+    site.ask_with_code(masked=False, cohort=None, evaluate_only=True, disclosure=level)
+    for shown in site.read_request().text, dict(site.job.terms)["also sent"]:
+        assert ("unmasked histogram of scores" in shown) == (level == "detailed")
