@@ -60,7 +60,7 @@ class ScriptTask:
     """
 
     def __init__(self, folder: Path, path: str, context: Context) -> None:
-        self._folder, self._state = folder, context.state
+        self._folder, self._state, self._context = folder, context.state, context
         argv = [path, *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", "")))]
         seed = random.getrandbits(63)  # the worker has seeded this generator
         files = context.state_dir.absolute() / ".fedcore" / "script"
@@ -135,10 +135,18 @@ class ScriptTask:
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation of weights with the shapes and dtypes of `initial_weights`."""
         evaluated: Evaluated = self._load(weights).ask(ScriptCommand.EVALUATE)[0]
+        if self._context.evaluate_only and evaluated.samples < (unused := self.samples() or 0):
+            problem = f"the script evaluated {count(evaluated.samples, 'sample')}, but loaded {unused} for training"
+            self._context.log(f"warning: {problem}; to evaluate all rows, see docs/guides/validation.md")
         return evaluated
 
     def finish(self, weights: Weights) -> None:
-        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to its end."""
+        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to its end.
+
+        An evaluator skips the code after the loop, which could overwrite the files that training has saved.
+        """
+        if self._context.evaluate_only:
+            return
         script, self._script = self._load(weights), None  # it starts again if the job is extended
         script.finish()
 

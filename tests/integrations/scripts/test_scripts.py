@@ -228,3 +228,18 @@ def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
     shown = (ROOT / "docs/guides/scripts.md").read_text().partition(f"{name}_federated.py")[2].split("```")[1].splitlines()
     assert [line for line in shown if line.startswith(("+", "-"))] == [line for line in changed if line != "+"]
     assert len(changed) <= 4
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+@pytest.mark.parametrize("training_samples", [2, 3])
+def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_split(tmp_path, training_samples):
+    loader = f"torch.utils.data.DataLoader(range({training_samples}))"
+    (tmp_path / "train.py").write_text("import torch" + WALK.replace("model, own, evaluate", f"model, {loader}, evaluate"))
+    (saved := tmp_path / "final-1.npy").write_text("trained")
+    lines = []
+    task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}, log=lines.append))
+    assert task.evaluate({"w": np.ones(2)}).samples == 2
+    task.finish({"w": np.ones(2)})
+    assert saved.read_bytes() == b"trained"
+    assert any(line.startswith("warning: the script evaluated 2 samples") for line in lines) == (training_samples > 2)
