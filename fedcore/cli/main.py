@@ -272,7 +272,8 @@ def evaluate(
 ) -> None:
     """Evaluate a finished model on other data.
 
-    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined.
+    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined. Your own task or script must
+    choose to evaluate all rows; see docs/guides/validation.md.
 
     Exit codes: the same as for fedcore run.
     """

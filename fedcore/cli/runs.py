@@ -98,7 +98,8 @@ def why(run: str) -> int:
     elif queued:
         text.add(f"{name} is queued" + (f", and has completed {done}" if summary["rounds_completed"] else ""))
     elif summary["phase"] == Phase.INTERRUPTED:
-        text.add(f"{name} was interrupted after {done}", "continue it with `{resume}`")
+        when = "before the evaluation finished" if summary["rounds_target"] == 0 else f"after {done}"
+        text.add(f"{name} was interrupted {when}", "continue it with `{resume}`")
     else:
         text = explain_end(name, summary["phase"], summary["reason"], summary["message"], done, summary["duration_s"])
     for sentence in [] if running or queued else describe_caveats(summary):

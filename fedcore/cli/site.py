@@ -210,6 +210,8 @@ def add_dataset(
     with _reporting():
         described = joining.add_dataset(policy, name, path, rules, dict(map(_parse_format, table_format or ())))
     print(printable(f"dataset {name}: {described}"))
+    if allow == "detailed":
+        print("Jobs that you approve may now send details that can show individuals; see docs/explanation/disclosure.md")
 
 
 def _parse_format(assignment: str) -> tuple[str, Any]:

@@ -137,8 +137,8 @@ def load_model(path: Path | str) -> TableModel:
             return {model.kind: model for model in _KINDS}[kind](weights)
     except (WeightsFormatError, ValueError, LookupError, TypeError) as error:
         raise ValueError(f"{path} is damaged, or is not a model from this version of FedCore") from error
-    advice = "only regressions, boosting and TableNetwork do. Load other weights in your own code (see docs/guides/prediction.md)"
-    raise ValueError(f"{path} does not say how to predict from a table; {advice}")
+    advice = "load its weights in your own code (see docs/tutorials/your-model.md#use-the-model)"
+    raise ValueError(f"{path} is not a regression, boosted trees or a TableNetwork; {advice}")
 
 
 class _RegressionModel(TableModel):
@@ -150,7 +150,7 @@ class _RegressionModel(TableModel):
         output, meaning = _REGRESSION_OUTPUTS[description["model"]]
         self.summary = f"{description['model'].capitalize()} regression: {description['formula']}"
         self.outputs = {output: meaning.format(description["outcome"])}
-        self.columns = dict.fromkeys(description["columns"], "as in the formula")
+        self.columns = dict.fromkeys(description["columns"], "the original value; the model applies the formula")
         for predictor in description["predictors"]:
             if predictor["name"] in self.columns:
                 self.columns[predictor["name"]] = _list_categories(predictor["categories"]) if predictor["categories"] else "a number"

@@ -214,7 +214,7 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case CoordinatorResumed():
             return "coordinator_resumed", f"the coordinator was restarted after round {event.version}"
         case RunContinued():
-            return "run_continued", f"the run was continued{f' after it had ended: {event.reason}' if event.reason else ''}"
+            return "run_continued", f"the run was continued{f' after it ended ({event.reason})' if event.reason else ''}"
         case CodeChanged():
             return "code_changed", f"the run has used different code since round {event.round}{f' ({event.code})' if event.code else ''}"
         case RolledBack():
@@ -224,7 +224,7 @@ def describe_incident(event: Event) -> tuple[str, str] | None:
         case FileDamaged():
             return "file_damaged", event.problem
         case SpecChanged():
-            return "spec_changed", f"the job was changed to {count(event.workers, 'worker')} and {count(event.rounds, 'round')}"
+            return "spec_changed", f"the job was changed, and now has {count(event.workers, 'worker')} and {count(event.rounds, 'round')}"
         case WorkerRegistered(kind="restart"):
             return "worker_restarted", f"{event.worker} was restarted (attempt {event.attempt})"
         case WorkerLost():

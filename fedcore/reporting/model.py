@@ -134,7 +134,7 @@ def _gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
         caption = f"{results.metric} of each model on each site's validation data."
         known_intervals = {(site, model): results.interval(model, site, results.metric) for site in values for model in values[site]}
         intervals = {key: one for key, one in known_intervals.items() if isinstance(one, ConfidenceInterval)}
-        caption += " Lines: 95% confidence intervals. Judge a gain by its own interval, not by their overlap." if intervals else ""
+        caption += " Lines: 95% confidence intervals. They can overlap even if a gain is real." if intervals else ""
         caption += f" Not shown: {first_names(hidden, 5)}." if hidden else ""
         yield "sites", SiteGains("Training alone vs. federated training", caption, results.metric, values, intervals)
 
@@ -209,13 +209,13 @@ def _metrics(summary: Mapping[str, Any], history: RunHistory) -> list[Table]:
     notes = []
     if latest is not None and latest.samples:
         holders = count(latest.workers, "worker") if latest.clients is None else count(latest.clients, "simulated client")
-        notes.append(f"The last evaluation covers {count(latest.samples, 'validation sample')} of {holders}.")
+        notes.append(f"The last evaluation covers {count(latest.samples, 'validation sample')} from {holders}.")
         if summary["updates"].get("empty"):
             notes.append("Clients without training samples do not evaluate.")
     for name, (samples, _) in summary.get("metrics_partial", {}).items():
         notes.append(f"{name} covers only {count(samples, 'sample')}.")
     for name, error in summary.get("metrics_resolution", {}).items():
-        notes.append(f"Resolution of the last {name}: scores in one bin count as ties, which changes it by at most {error:.4f}.")
+        notes.append(f"Resolution of the last {name}: scores in one bin count as ties, which changes it by at most {max(error, 1e-4):.4f}.")
     if latest is not None and latest.test_samples:
         notes.append(f"The test set has {count(latest.test_samples, 'sample')}.")
     if history.rounds and best is not None and latest is not None and latest.mode is not None:

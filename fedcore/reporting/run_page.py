@@ -13,7 +13,7 @@ from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
 from fedcore.reporting.history import FAULTS
 from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.reporting.model import model_plots, model_sections
-from fedcore.reporting.summary import describe_caveats, describe_progress
+from fedcore.reporting.summary import describe_caveats, describe_phase, describe_progress
 from fedcore.reporting.tables import metric_columns
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def describe_ending(summary: Mapping[str, Any]) -> str:
     """Return a run's phase and rounds, and the reason if it has ended early."""
     phase, done = summary["phase"], describe_progress(summary)
     is_regular = phase == Phase.RUNNING or (phase, summary["reason"]) == (Phase.SUCCEEDED, EndReason.COMPLETED)
-    return f"{phase}: {done}" if is_regular else f"{phase}: {summary['reason']} after {done}"
+    return f"{phase}: {done}" if is_regular else f"{describe_phase(phase, summary['reason'])} after {done}"
 
 
 def list_sites(summary: Mapping[str, Any]) -> list[tuple[str, str]]:

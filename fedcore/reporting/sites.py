@@ -90,7 +90,7 @@ class SiteResults:
 
     def tables(self) -> list[Table]:
         """Return the tables for which there are results."""
-        tables = [self._comparison(), self._by_site(), self._matrix()]
+        tables = [self.comparison(), self._by_site(), self._matrix()]
         return [self._with_legend(table) for table in tables if table is not None]
 
     def _get(self, model: str, trained_on: str | None, site: str | None, metric: str) -> _Value:
@@ -134,7 +134,8 @@ class SiteResults:
             interval = transform(interval, lambda difference: 0 - difference)
         return ("+" if gain > 0 else "") + shown.text(f"gain in {metric}", gain, interval)
 
-    def _comparison(self) -> Table | None:
+    def comparison(self) -> Table | None:
+        """Return the table of the global model against the baselines, or None if there are none."""
         if self.metric is None or not {"alone", "pooled"} & set(self.models):
             return None
         models, eval_sites = self.models, self._eval_sites
@@ -150,7 +151,7 @@ class SiteResults:
 
         head = [*models, *(["gain"] if has_gain else [])]
         meanings = {
-            "alone": "Alone: the model that the site trained on its own data, for as many rounds and epochs.",
+            "alone": "Alone: the model that the site trained on its own data, for the same number of epochs.",
             "federated": "Federated: the final global model.",
             "pooled": "Pooled: a model trained on the data of all sites in one place.",
             "gain": "Gain: how much better federated is than alone; if its interval includes 0, it may be due to chance.",

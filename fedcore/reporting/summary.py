@@ -208,6 +208,11 @@ def describe_note(site: str, note: str) -> str:
     return f'{site} says: "{printable(note)}"'
 
 
+def describe_phase(phase: str, reason: str) -> str:
+    """Return a phase, and its reason unless that is the same word."""
+    return phase if phase == reason else f"{phase}: {reason}"
+
+
 def describe_progress(summary: Mapping[str, Any]) -> str:
     """Return the completed and the planned rounds, as in ``3 of 10 rounds``."""
     target = summary["rounds_target"]

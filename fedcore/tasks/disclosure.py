@@ -45,11 +45,11 @@ class Disclosure:
     def violations(self, rules: DatasetRules) -> list[str]:
         """Return how the job goes beyond a dataset's rules."""
         problems = [
-            f"column {name} identifies a person" if name == rules.person else f"column {name} is not among the dataset's columns"
+            f"column {name} identifies a person" if name == rules.person else f"column {name} is not offered"
             for name in self.columns or ()
             if name == rules.person or (rules.columns is not None and name not in rules.columns)
         ]
-        too_much = f"its disclosure level is {self.level}, but only {rules.disclosure} is allowed"
+        too_much = f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is allowed"
         return problems + ([too_much] if exceeds(self.level, rules.disclosure) else [])
 
     def enforce(self, rules: DatasetRules | None) -> None:

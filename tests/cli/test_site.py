@@ -172,7 +172,7 @@ def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(si
     policy["jobs"][0] |= task
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
     (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy))
-    assert ("is detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]) == bool(warning)
+    assert ("level detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]) == bool(warning)
     (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy | {"datasets": {"stays": {"allow": "detailed"}}}))
     code, said = site("check", "job.yaml")
     assert (code, f"warning      {warning}" in said) == (0, bool(warning))

@@ -157,7 +157,7 @@ def test_a_file_without_statistics_is_refused(fedcore, tmp_path, name, content, 
     ("old", "new", "code", "message"),
     [
         ("", "", 0, "columns=age: number; temperature: number; "),
-        ("[age, ", "[", 1, "column age is not among the dataset's columns"),
+        ("[age, ", "[", 1, "column age is not offered"),
         ("age: number", "age: years", 1, "'age' needs a kind"),
         ("parameters: {columns: any}", "", 1, "parameter columns is"),
         ("age: number", "patient: number", 1, "column patient identifies a person"),

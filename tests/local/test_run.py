@@ -231,7 +231,7 @@ def test_a_running_and_an_interrupted_run_have_a_report(runs):
     assert stopped.exit_code == 130
     assert json.loads(stopped.stdout) == stopped.summary
     page = (runs.run_dir / "report.html").read_text()
-    assert "Interrupted: Interrupted after" in page
+    assert "Interrupted after" in page
 
     # Made anew from the events alone it says the same.
     (runs.run_dir / "report.html").unlink()

@@ -322,7 +322,7 @@ def test_a_wrapper_does_not_evade_the_rules_of_the_dataset():
     for change, reason in (
         ({"disclosure": "aggregate"}, "only aggregate"),
         ({"person": "y"}, "a person"),
-        ({"columns": ("y",)}, "not among"),
+        ({"columns": ("y",)}, "not offered"),
     ):
         with pytest.raises(TaskRefusedError, match=reason):
             generated(replace(context, dataset=replace(rules, **change)))

@@ -241,7 +241,7 @@ def test_the_class_enforces_the_level_and_columns_that_its_entrypoint_declares(r
     found = find_disclosure("fedcore.models.regression:task", curves, [], "aggregate", private=False)
     assert (found.level, set(found.columns)) == ("detailed", {"days", "y", "z", "icu", "age"})
     assert site(replace(rules, disclosure="detailed", columns=found.columns), **curves).samples() == 200
-    with pytest.raises(TaskRefusedError, match=r"column icu is not among .* only aggregate is allowed"):
+    with pytest.raises(TaskRefusedError, match=r"column icu is not offered.* only aggregate is allowed"):
         site(replace(rules, columns=("days", "y", "z", "age")), **curves)
 
 

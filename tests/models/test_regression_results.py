@@ -237,7 +237,7 @@ def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_pa
         (fit(**COX).weights, rules, "not those of a regression with the job's"),
         (weights | {"coefficients": weights["coefficients"] * 1e5}, rules, "too steep"),
         (weights, replace(rules, min_count=1000), "minCount"),
-        (weights, replace(rules, columns=("sick",)), "not among the dataset's columns"),
+        (weights, replace(rules, columns=("sick",)), "not offered"),
     ]:
         with pytest.raises(TaskRefusedError, match=message):
             evaluate(model, ROWS, own, **LOGISTIC)

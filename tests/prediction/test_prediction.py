@@ -142,7 +142,10 @@ def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_
 
 def test_other_and_damaged_models_are_refused(files, tmp_path):
     trees, path = load_file(train("boosting-binary", files)), tmp_path / "model.safetensors"
-    for weights, text in ({"w": np.zeros(1)}, "does not say how to predict"), (trees | {"left": np.ones_like(trees["left"])}, "damaged"):
+    for weights, text in (
+        ({"w": np.zeros(1)}, "load its weights in your own code"),
+        (trees | {"left": np.ones_like(trees["left"])}, "damaged"),
+    ):
         save_file(weights, path)
         assert text in fedcore("predict", path, files[0], code=2)
     assert "damaged" in fedcore("predict", files[0], path, code=2)

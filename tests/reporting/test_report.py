@@ -97,7 +97,7 @@ def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_
     ]
     assert ["roc_auc", "0.500", "0.625", "+0.125"] in rows
     assert not [row for row in rows if "accuracy" in row or "epsilon" in row], "no empty columns"
-    assert "60 validation samples of 7 simulated clients" in html
+    assert "60 validation samples from 7 simulated clients" in html
     assert "No result of training alone for b: its policy does not reveal it" in html
 
 

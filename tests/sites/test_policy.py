@@ -42,9 +42,9 @@ def options(**given):
         ("", "parameters: {a: 1, b: any}", {"parameters": {"a": "1"}}, {}, "parameter a is missing"),
         ("", "evaluateOnly: true", {"evaluator": 0}, {}, "allows only evaluation"),
         ("a: {allow: detailed}", "methods: {f: {}}", {"methods": ["f"]}, {"methods": ["g"]}, "it may call g"),
-        ("", "methods: {f: {}}", {"methods": ["f"], "disclosure": "aggregate"}, {"methods": ["f"]}, "is detailed, but only aggregate"),
-        ("", "", {"privacy": PLAN}, {"disclosure": "detailed"}, "is detailed, but only aggregate"),
-        ("a: {allow: noisy}", "", {"privacy": PLAN}, {}, "dataset a: its disclosure level is aggregate, but only noisy"),
+        ("", "methods: {f: {}}", {"methods": ["f"], "disclosure": "aggregate"}, {"methods": ["f"]}, "level detailed, but only aggregate"),
+        ("", "", {"privacy": PLAN}, {"disclosure": "detailed"}, "level detailed, but only aggregate"),
+        ("a: {allow: noisy}", "", {"privacy": PLAN}, {}, "dataset a: the job needs the disclosure level aggregate, but only noisy"),
         ("a: {privacy: {epsilon: 1}}", "", {"privacy": PLAN}, {"privacy": PLAN, "evaluator": 0}, "but only noisy"),
         ("a: {privacy: {epsilon: 1}}", "", {"privacy": PLAN}, {"privacy": PLAN.to_wire() | {"unit": "patient"}}, "is for each record"),
         ("", "", {}, {"dataset": "a"}, "it asks for the dataset a"),
@@ -145,7 +145,7 @@ def test_a_worker_checks_a_statistics_job_itself(admit):
 
     order, model = TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1}), WeightsFile.encode({"a": np.zeros(1)})
     assert "reduced with mean" in ask("age: number").check_request(order, RequestFile.for_training(model, {}), 8)[0]
-    with pytest.raises(ValueError, match=r"column name is not among .* column id identifies a person"):
+    with pytest.raises(ValueError, match=r"column name is not offered.* column id identifies a person"):
         ask("{name: [Ann], id: number}")
     with pytest.raises(ValueError, match="three or more sites need"):
         ask("age: number", replicas=3)

@@ -124,7 +124,7 @@ def test_other_terms_need_a_new_approval_and_a_worker_refuses_them(before, after
     assert offer.spec_sha256 != changed.spec_sha256
     rules = narrowed(offer)
     rules.admit_welcome(rules.jobs[0], make_welcome(specs[0].model_copy(update={"rounds": 2}), "run"))
-    with pytest.raises(ValueError, match=r"is not the one that was offered|its disclosure level"):
+    with pytest.raises(ValueError, match=r"is not the one that was offered|needs the disclosure level"):
         rules.admit_welcome(rules.jobs[0], make_welcome(specs[1], "run"))
 
 

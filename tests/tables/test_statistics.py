@@ -481,7 +481,7 @@ def test_a_site_that_is_not_set_up_is_told_what_to_do(site, tmp_path):
     given = {}
     steps = {
         "needs a --policy": {"dataset": DatasetRules(columns=("age",))},
-        "column weight is not among": {"dataset": DatasetRules(disclosure="noisy")},
+        "column weight is not offered": {"dataset": DatasetRules(disclosure="noisy")},
         "only noisy is allowed": {"dataset": DatasetRules()},
         "has no data": {"data_dir": tmp_path},
         "needs --site-dir": {},

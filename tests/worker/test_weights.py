@@ -109,3 +109,9 @@ def test_overwrite_refuses_other_tensors_and_writes_nothing(returned, message):
 def test_incomplete_file_is_refused(content):
     with pytest.raises(WeightsFormatError):
         WeightsFile(bytearray(content))
+
+
+def test_encoding_does_not_reuse_a_buffer_that_holds_the_tensors():
+    file = WeightsFile.encode({"a": np.zeros(2), "b": np.ones(2)})
+    swapped = WeightsFile.encode({"a": file.tensor("b"), "b": file.tensor("a")}, buffer=file.body.obj)
+    assert {name: array.tolist() for name, array in swapped.tensors().items()} == {"a": [1, 1], "b": [0, 0]}

@@ -103,7 +103,8 @@ def _training(job: StudyJob) -> Iterator[str]:
     spec, summary = job.spec, job.summary
     code = f"the script {spec.task.script.path}" if spec.task.script else f"the task {spec.task.worker_entrypoint}"
     subject = f"The model ({job.model.summary[:1].lower()}{job.model.summary[1:]}) was trained" if job.model else f"The job ran {code}"
-    yield f"{subject} on the data of {_holders(job)} for {count(summary['rounds_completed'], 'round')}, with seed {spec.seed}."
+    rounds = count(summary["rounds_completed"], "communication round" if job.kind == "boosting" else "round")
+    yield f"{subject} on the data of {_holders(job)} for {rounds}, with seed {spec.seed}."
     if spec.task.initial_weights:
         yield f"It started from {f'the model of {job.source.job.name}' if job.source else 'given weights'}."
     if job.kind == "boosting":
@@ -163,7 +164,7 @@ def _performance(job: StudyJob) -> Iterator[str]:
     if latest.samples:
         yield f"The final model was evaluated on {count(latest.samples, 'validation sample')} from those who trained it."
     if job.tests:
-        yield f"It was tested on {count(latest.test_samples or 0, 'sample')} of {_join(job.tests)}."
+        yield f"It was tested on {count(latest.test_samples or 0, 'sample')} from {_join(job.tests)}."
         yield describe_test_data(job)
     if alone := {one.trained_on for one in job.history.sites if one.trained_on}:
         yield f"For {_join(alone)}, it was compared with a model trained there alone."

@@ -63,7 +63,7 @@ def _contacts(jobs: Sequence[StudyJob]) -> list[tuple[str, str]]:
 def _jobs(jobs: Sequence[StudyJob]) -> Table:
     def purpose(job: StudyJob) -> str:
         if job.kind == "evaluation" and job.source:
-            return f"Validate the model of {job.source.job.name}."
+            return f"Validate the model from the job {job.source.job.name}."
         return job.spec.study.purpose or job.spec.study.title if job.spec.study else ""
 
     rows = [(job.name, purpose(job), job.dates.replace("-", "\N{NON-BREAKING HYPHEN}"), job.result) for job in jobs]
@@ -95,7 +95,9 @@ def _results(job: StudyJob, title: str) -> Section:
     tables, pictures = shown_tables([*files.values()]), result_pictures([*files.values()])
     if hidden := [name for name, path in files.items() if path.suffix in {".csv", ".png", ".svg"} and path not in {*tables, *pictures}]:
         notes.append(f"Not shown here: {first_names(hidden, 8)}. See the run's results folder.")
-    if job.summary["metrics"] and not (job.kind == "evaluation" and len(job.tests) == 1):
+    if job.kind == "boosting" and set(job.summary["metrics"] or ()) == {"trees"}:
+        notes.append("No performance was measured. Set validationFraction, or validate the model at another site.")
+    elif job.summary["metrics"] and not (job.kind == "evaluation" and len(job.tests) == 1):
         lead.append(_performance(job))
     if job.kind == "evaluation":
         lead += [_upright(replace(table, title="Performance by site"))] if (table := validation_table(job.tests.values())) else []
@@ -155,7 +157,7 @@ def _performance(job: StudyJob) -> Table:
     ]
     notes = [] if job.kind == "evaluation" else [f"The final model, after {count(job.summary['rounds_completed'], 'round')}."]
     for name, error in job.summary.get("metrics_resolution", {}).items():
-        notes.append(f"Scores in one bin count as ties, which changes {name} by at most {error:.4f}.")
+        notes.append(f"Scores in one bin count as ties, which changes {name} by at most {max(error, 1e-4):.4f}.")
     return Table("Performance", ("metric", "value", "95% CI", "method", "source"), rows, " ".join(notes), words=True)
 
 

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count, first_names, metric_value, printable
+from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LOGS, MODEL, RESULTS, ROUNDS, STATE, SUMMARY, UPDATES
 from fedcore.reporting.intervals import limits, read_intervals
 from fedcore.reporting.results import result_files, result_tables
 from fedcore.reporting.run_directory import read_events
-from fedcore.reporting.summary import describe_best_coverage, describe_caveats, metric_source
+from fedcore.reporting.sites import SiteResults
+from fedcore.reporting.summary import describe_best_coverage, describe_caveats, describe_phase, metric_source
 from fedcore.reporting.validation import validation_table
 from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned, span
 from fedcore.reporting.views.terminal import align
@@ -59,10 +61,10 @@ def closing(summary: Mapping[str, Any], next_commands: Sequence[str], page: Path
     lines += [f"  {sentence}" for sentence in describe_caveats(summary)]
     run_dir = Path(summary["run_dir"])
     lines += _dropped_metrics(run_dir / LOGS) + _untrained_layers(run_dir / LOGS) + _task_warnings(run_dir / LOGS)
-    if phase == Phase.FAILED:
+    if phase in {Phase.FAILED, Phase.INTERRUPTED}:
         lines += _task_error(run_dir / LOGS)
     if phase == Phase.SUCCEEDED:
-        lines += _result_tables(run_dir)
+        lines += _result_tables(run_dir) + _comparison(summary)
     if summary.get("rounds_target") == 0 and (table := validation_table(read_events(run_dir / EVENTS))):
         lines += ["", *(f"  {line}" for line in [*align([table.head, *table.rows]).splitlines(), table.note]), ""]
     lines += _sources(summary) + _intervals(summary)
@@ -103,6 +105,17 @@ def _result_tables(run_dir: Path) -> list[str]:
     for table in [table for table in result_tables(run_dir) if len(table.rows) <= _FEW_ROWS][: 2 * _FEW]:
         lines += ["", *(f"  {line}" for line in [table.title, *align([table.head, *table.rows]).splitlines()])]
     return [*lines, ""] if lines else []
+
+
+def _comparison(summary: Mapping[str, Any]) -> list[str]:
+    """Return the table that compares the global model with the baselines, between empty lines, if it is short."""
+    events = list(read_events(Path(summary["run_dir"]) / EVENTS, SiteEvaluated))
+    last = [one for one in events if one.version == summary["rounds_completed"] and one.site is not None]
+    results = SiteResults(last, summary.get("main_metric"), summary.get("mode"))
+    if (table := results.comparison()) is None or len(table.rows) > _FEW_ROWS:
+        return []
+    title = f"{table.title}: {results.metric}" if table.head[0] == "site" else table.title
+    return ["", *(f"  {printable(line)}" for line in [title, *align([table.head, *table.rows]).splitlines()]), ""]
 
 
 def _sources(summary: Mapping[str, Any]) -> list[str]:
@@ -186,7 +199,7 @@ def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
     if phase == Phase.SUCCEEDED:
         early = f"{reason} after " if reason != EndReason.COMPLETED else ""
         return f"✔ Succeeded: {early}{count(completed, 'round') if completed or early else 'evaluated'} in {duration_s:.1f} s"
-    return f"✖ {phase}: {reason} after {count(completed, 'round')} in {duration_s:.1f} s"
+    return f"✖ {describe_phase(phase, reason)} after {count(completed, 'round')} in {duration_s:.1f} s"
 
 
 def explain_end(name: str, phase: str, reason: str, message: str, done: str, duration_s: float) -> Sentences:

@@ -6,6 +6,7 @@ import pytest
 
 from fedcore._util.process.log import log_event
 from fedcore.reporting.views.final_message import closing
+from tests.reporting.test_sites import result
 
 SUMMARY = {
     "phase": "Succeeded",
@@ -106,3 +107,21 @@ def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
     (tmp_path / "state/worker-0/personal.pt").touch()
     selection = {"main_metric": "loss", "best": {"round": best_round, "metrics": {"loss": 0.05}}, "run_dir": str(tmp_path)}
     assert any("personal layers of that round are not kept" in line for line in closing(SUMMARY | selection, [])) == warns
+
+
+def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs/worker-0.log").write_text('12:00:00 worker_ended reason=crashed exit_code=1 message="no file a.csv"\n')
+    lines = closing({**SUMMARY, "phase": "Interrupted", "reason": "Interrupted", "run_dir": str(tmp_path)}, [])
+    assert lines[0].startswith("✖ Interrupted after 10 rounds")
+    assert lines[1] == "  Error   worker-0: no file a.csv"
+
+
+def test_a_run_with_baselines_shows_the_gain_of_each_site(tmp_path):
+    values = {("alone", "a"): 0.5, ("federated", "a"): 0.25, ("alone", "b"): 0.125, ("federated", "b"): 0.25}
+    (tmp_path / "events.jsonl").write_bytes(
+        b"".join(result(*key, error=value).model_copy(update={"version": 10}).to_line() for key, value in values.items())
+    )
+    lines = closing({**SUMMARY, "metrics": {"error": 0.25}, "main_metric": "error", "mode": "min", "run_dir": str(tmp_path)}, [])
+    title = lines.index("  Training alone vs. federated training: error")
+    assert [line.split() for line in lines[title + 2 : title + 4]] == [["a", "0.500", "0.250", "+0.250"], ["b", "0.125", "0.250", "-0.125"]]
