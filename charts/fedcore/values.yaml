@@ -9,7 +9,7 @@ crds:
   install: true                    # false: apply crds/ yourself. The CRDs and all jobs stay when the release is uninstalled
 rbac:
   create: true
-  aggregate: true                  # create fedcore-view and fedcore-edit, which extend Kubernetes' view and edit roles
+  aggregate: true                  # create the ClusterRoles NAMESPACE-RELEASE-view, -edit and -submit; the first two extend the built-in ones
 serviceAccount: {create: true, name: "", annotations: {}}
 
 replicas: 1                        # only one replica is active; the others take over if it fails

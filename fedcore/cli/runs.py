@@ -143,7 +143,7 @@ def _problems(run_dir: Path, job: FederatedJob, now: datetime) -> Iterator[str]:
     elif progress.missing:
         if state.opened is not None:
             waited = span((now - state.opened).total_seconds())
-            yield f"Round {progress.round} has {progress.accepted} of {count(progress.required, 'update')} after {waited}"
+            yield f"Round {progress.round} has {count(progress.accepted, 'update')} ({progress.required} required) after {waited}"
         yield from (one.sentence for one in progress.missing)
 
 

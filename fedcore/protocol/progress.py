@@ -27,7 +27,10 @@ class Missing(BaseModel):
     @property
     def sentence(self) -> str:
         """The workers and the reason as a sentence, without a final period."""
-        return f"Missing {self.workers}: {self.reason}"
+        is_plural = ", " in self.workers and self.reason.startswith("it ")
+        if is_plural and self.reason.startswith("it has not "):
+            return f"Missing {self.workers}: none has {self.reason.removeprefix('it has not ')}"
+        return f"Missing {self.workers}: {self.reason.replace('it', 'each', 1) if is_plural else self.reason}"
 
 
 class SiteStatement(BaseModel):

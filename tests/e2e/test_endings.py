@@ -24,7 +24,7 @@ ONCE = '[ "$FEDCORE_ATTEMPT" = 1 ] && exec fedcore worker; exec sleep 600'
 GOOD_ROUNDS = 30
 """Of 0.4 s each: longer than it takes for a status to be written for mere progress."""
 NOWHERE = "localhost/nowhere/nothing:typo"
-NOT_PULLED = "worker-0 and worker-1 wait: the image cannot be pulled"
+NOT_PULLED = "worker-0 and worker-1 are waiting: the image cannot be pulled"
 FILL = "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); time.sleep(600)"
 OVERFILLS = {
     "spec": {

@@ -192,7 +192,7 @@ def test_a_job_that_ends_and_is_deleted_at_once_has_ended(job, fedjob):
 def test_why_names_what_a_pod_waits_for(job, fedjob):
     job.add_pod(0)
     told = fedjob("why", NAME)
-    assert "worker-0 waits: another controller, for example Kueue, holds the pod back (SchedulingGated)" in told
+    assert "worker-0 is waiting: another controller, for example Kueue, holds the pod back (SchedulingGated)" in told
 
 
 def test_logs_of_a_pod_that_never_ran_say_so(job, fedjob):

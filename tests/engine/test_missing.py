@@ -30,7 +30,7 @@ def test_the_job_waits_for_a_site_that_fails(job, reason):
         job.register(1)
         leave(job, 1, reason)
     assert job.engine.end is None
-    assert missing(job) == [f"Missing clinic: {reason.partition(': ')[2]}", "Missing worker-0, worker-2: it is still training"]
+    assert missing(job) == [f"Missing clinic: {reason.partition(': ')[2]}", "Missing worker-0, worker-2: each is still training"]
     job.register(1)
     for index in range(3):
         job.submit(index, 1)
@@ -42,7 +42,7 @@ def test_the_end_of_a_job_that_has_waited_too_long_has_the_cause(job):
     leave(job, 1, "disk_full: its disk is full")
     job.wait(61)
     assert job.engine.end.reason is EndReason.QUORUM_LOST
-    assert job.engine.end.message.endswith(". Missing worker-0, worker-2: it has stopped responding. Missing clinic: its disk is full")
+    assert job.engine.end.message.endswith(". Missing worker-0, worker-2: each has stopped responding. Missing clinic: its disk is full")
 
 
 def test_a_site_says_that_it_has_yet_to_approve(job):
@@ -55,7 +55,7 @@ def test_a_site_says_that_it_has_yet_to_approve(job):
         "Missing worker-2: it has not connected yet",
     ]
     job.send(msg.ReportSite("clinic", ""))
-    assert missing(job)[1] == "Missing clinic, worker-2: it has not connected yet"
+    assert missing(job)[1] == "Missing clinic, worker-2: none has connected yet"
     assert [one["reason"] for one in job.events("site_reported")] == ["it is waiting for approval", ""]
 
 

@@ -76,7 +76,10 @@ def waits(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, ...]]:
         explanation = WAITS.get(reason, _UNKNOWN)
         one = len(ones) == 1
         what = f": {explanation.say} ({reason})" if explanation.say else f": {reason}"
-        yield f"{named([process for process, _ in ones])} {'waits' if one else 'wait'}{what}{_quoted(ones[0][1])}", explanation.do
+        yield (
+            f"{named([process for process, _ in ones])} {'is waiting' if one else 'are waiting'}{what}{_quoted(ones[0][1])}",
+            explanation.do,
+        )
     yield from _missing(snapshot, now)
 
 
@@ -159,7 +162,8 @@ def _exits(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
         codes = "" if code is None else f", exit code {code}: {EXIT_CODES[code]}" if code in EXIT_CODES else f", exit code {code}"
         processes = named([process for process, _ in ones]).replace("the c", "The c")
         when = span(max((now - newest.time).total_seconds(), 0))
-        yield f"{processes} {how} ({reason}{codes}) {when} ago{_quoted(newest.message)}", explanation.do
+        cause = "" if reason == "Deleted" else _quoted(newest.message)  # its log does not say why
+        yield f"{processes} {how} ({reason}{codes}) {when} ago{cause}", explanation.do
 
 
 def _warning(snapshot: Snapshot, about: str) -> tuple[str, str] | None:
@@ -379,7 +383,8 @@ def _course(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
     if progress is not None and progress.round:
         metric = f", {progress.metric_display}" if progress.metric_display else ""
         metric += "" if progress.best is None else f" (best: {progress.best.value} in round {progress.best.round})"
-        yield (f"Round {progress.round} of {snapshot.rounds} has {progress.accepted} of {count(snapshot.required, 'update')}{metric}",)
+        updates = f"{count(progress.accepted, 'update')} ({snapshot.required} required)"
+        yield (f"Round {progress.round} of {snapshot.rounds} has {updates}{metric}",)
         age = (now - (progress.observed_time or now)).total_seconds()
         if age > _SILENT_SECONDS and not _operator_silence(snapshot, now):
             yield (f"The coordinator reported this {span(age)} ago and has been silent since",)

@@ -23,7 +23,10 @@ WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
 ASK_SITES = "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically once the cause is fixed"
 _COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
 _AGAIN = "then {again}"
-_IMAGE = "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart)"
+_IMAGE = (
+    "correct workers.image or coordinator.image, or give the nodes access to the registry (imagePullSecrets of the chart); "
+    "then delete the job and apply it again"
+)
 _RETRIED = "correct the job and apply it again; there is no need to delete it"
 _BUCKET = (
     "allow the coordinator's traffic to the store, with coordinator.egress in the job's profile or with a NetworkPolicy of your own; if "

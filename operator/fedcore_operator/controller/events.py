@@ -154,7 +154,8 @@ def _coordinator_restart(job: Job, before: Status, after: Status) -> Iterator[Ku
         else "a disruption, which does not count as a restart"
     )
     message = (
-        f"attempt {old.attempt} ended in round {0 if before.progress is None else before.progress.round} ({new.last_exit.reason}), {count}"
+        f"attempt {old.attempt} ended in round {0 if before.progress is None else before.progress.round} or later "
+        f"({new.last_exit.reason}), {count}"
     )
     yield _coordinator_restarted(job, after, message)
 

@@ -158,7 +158,7 @@ class _Preflight:
             check = "volume" if warning else _blame(cause)
             if pod["status"]["phase"] == "Failed" or _PERMANENT.match(cause):
                 return {check: cause}
-            if cause not in {*STARTING, "Pending", "Running", "Completed", *reported}:
+            if cause not in {*STARTING, "Pending", "Running", *reported} and not cause.startswith("Completed"):
                 reported.add(cause)
                 self._report(CheckResult("waiting", f"{check}: {cause}; if this persists, {_remedy(check, profile)}"))
             if not await self._wait():

@@ -141,7 +141,7 @@ def test_every_end_of_an_attempt_has_words(word):
     entries = [{"index": 2, "attempt": 2, "restarts": 1, "lastExit": last_exit(word, 1, "so it was")}]
     text = told(running(workers={"restarts": 1}, workerIndexes=entries))
     assert f"worker-2 {EXITS[word].say} ({word}, exit code 1: failure) 40 s ago" in text
-    assert "40 s ago: so it was." in text
+    assert ("40 s ago: so it was." in text) == (word != "Deleted"), "a pod's log does not say why it was deleted"
 
 
 def test_who_was_refused_is_told_what_makes_a_new_secret():
@@ -158,7 +158,7 @@ def test_who_was_refused_is_told_what_makes_a_new_secret():
 @pytest.mark.parametrize("reason", sorted(IMAGE_PULL_ERRORS))
 def test_every_word_of_the_kubelet_for_an_image_is_one_reason(reason):
     text = told(running(workers={"ready": 3}), [waiting(1, reason=reason, message="no such manifest")])
-    assert f"worker-1 waits: {WAITS[IMAGE_PULL_FAILED].say} ({IMAGE_PULL_FAILED}): no such manifest" in text
+    assert f"worker-1 is waiting: {WAITS[IMAGE_PULL_FAILED].say} ({IMAGE_PULL_FAILED}): no such manifest" in text
 
 
 def test_events_of_the_operator_are_all_known():
@@ -201,7 +201,7 @@ IMAGE = [waiting(index, reason="ImagePullBackOff", message='Back-off pulling ima
             | {"spec": {"rounds": 20, "workers": {"replicas": 4}, "quorum": {"lossGracePeriodSeconds": 100}}},
             [up(), up(2), up(3), *IMAGE],
             [],
-            ["without a quorum: 2 of 4 workers are ready, 3 are required", "worker-0 and worker-1 wait: the image cannot be"],
+            ["without a quorum: 2 of 4 workers are ready, 3 are required", "worker-0 and worker-1 are waiting: the image cannot be"],
             id="image typo",
         ),
         pytest.param(
@@ -213,7 +213,7 @@ IMAGE = [waiting(index, reason="ImagePullBackOff", message='Back-off pulling ima
         ),
         pytest.param(
             running(quorumFirstMetTime=None), [up(), pod(1)], [event("FailedMount", "no claim x", about="Pod/mnist-worker-1-1")],
-            ["worker-1 waits: a volume cannot be mounted (FailedMount)", "no claim x"], id="the reason is in the pod's events",
+            ["worker-1 is waiting: a volume cannot be mounted (FailedMount)", "no claim x"], id="the reason is in the pod's events",
         ),
         pytest.param(
             running(("QuorumMet", "False", "BelowQuorum", f"1 worker is pending (worker-2: {REFUSED}exceeded quota: pods)")), [up()], [],
@@ -238,7 +238,7 @@ IMAGE = [waiting(index, reason="ImagePullBackOff", message='Back-off pulling ima
         pytest.param(running(spec={"activeDeadlineSeconds": 3660}), [], [], ["another 1 h (activeDeadlineSeconds)"], id="deadline"),
         pytest.param(
             running(progress={"round": 7, "accepted": 2, "accuracy": "0.93", "late": 3, "observedTime": ago(90)}), [up()], [],
-            ["Round 7 of 20 has 2 of 3 updates", "this 90 s ago", "3 updates arrived late"], id="a silent coordinator",
+            ["Round 7 of 20 has 2 updates (3 required)", "this 90 s ago", "3 updates arrived late"], id="a silent coordinator",
         ),
         pytest.param(
             running(
@@ -383,7 +383,7 @@ def test_many_names_are_counted():
 
 def test_it_names_who_the_coordinator_is_waiting_for():
     missing = [{"workers": "bank, clinic", "reason": "it is waiting for approval at the site"}]
-    sentence = "Missing bank, clinic: it is waiting for approval at the site"
+    sentence = "Missing bank, clinic: each is waiting for approval at the site"
     assert f"{sentence}." in told(job(VALID, phase="Starting", startTime=ago(300), progress={"missing": missing}))
     for message in ("quorum lost", f"quorum lost. {sentence}"):
         assert told(failed("QuorumLost", message, progress={"missing": missing})).count(sentence) == 1

@@ -84,7 +84,7 @@ def test_many_workers_are_counted():
 def test_a_restarted_coordinator(changes, reason, outcome):
     before = running_status(progress={"round": 7})
     after = running_status(progress={"round": 7}, coordinator={"attempt": 2, "restarts": 1, "lastExit": EXIT})
-    message = f"attempt 1 ended in round 7 (OOMKilled), restart 1 of 3; {outcome}"
+    message = f"attempt 1 ended in round 7 or later (OOMKilled), restart 1 of 3; {outcome}"
     assert events(before, after, changes) == [("Warning", reason, message)]
 
 

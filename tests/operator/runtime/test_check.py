@@ -161,3 +161,8 @@ def test_a_cause_that_waiting_cannot_fix_ends_the_test_at_once(check, reason, me
 def test_a_cause_that_may_pass_is_waited_for(check, reason, message):
     states = [waiting("ContainerCreating", ""), waiting(reason, message), PASSED]
     assert [result.level for result in check(default=states)] == ["waiting", "ok"]
+
+
+def test_a_container_that_completes_before_its_pod_is_no_problem(check):
+    ending = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"reason": "Completed", "message": '{"dns": ""}'}}}]}
+    assert [result.level for result in check(default=[ending, PASSED])] == ["ok"]
