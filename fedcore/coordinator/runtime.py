@@ -270,10 +270,11 @@ class Runtime:
             self._transforms = spec, spec.transforms
         return make_transforms(self._transforms[1])
 
-    @property
-    def has_ended(self) -> bool:
-        """Whether the job has ended, and a crash cannot undo that."""
-        return self.engine.phase in {Phase.SUCCEEDED, Phase.FAILED} and (self._end_committed is None or self._end_committed.done())
+    async def confirm_end(self) -> bool:
+        """Return whether the job has ended. If so, wait until a crash cannot undo that."""
+        if self._end_committed is not None and not self._end_committed.done():
+            await asyncio.shield(self._end_committed)
+        return self.engine.phase in {Phase.SUCCEEDED, Phase.FAILED}
 
     def write_result(self, end: msg.JobEnd) -> None:
         """Write the final files, and start to commit them."""

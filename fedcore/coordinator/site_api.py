@@ -101,7 +101,7 @@ class SiteApi:
         from fedcore.reporting.site_results import pack_results  # slow to import
 
         site = self._identify(hub, token)
-        if not self._runtime.has_ended:
+        if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
         if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(site.slots):
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")

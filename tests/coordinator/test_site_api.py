@@ -9,6 +9,8 @@ from obstore.store import MemoryStore
 
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import Coordinator, DeliveringCoordinator
+from fedcore.coordinator.runtime import Runtime
+from fedcore.coordinator.site_api import SiteApi
 from fedcore.protocol.auth.keys import coordinator_key, prove, public_text
 from fedcore.protocol.messages import FaultCode
 from fedcore.shipping.archive import read_archive
@@ -114,6 +116,23 @@ def test_a_site_that_crashes_after_its_last_task_gets_the_results_later(serve, u
 
     assert serve(vanish, url=url, results_seconds=0.01) == ["clinic"]
     assert serve(come_back, DeliveringCoordinator, url=url, attempt=2, results_seconds=0.01, delivery_seconds=HANG_SECONDS) == []
+
+
+def test_a_request_for_the_results_waits_until_the_end_is_committed(serve, monkeypatch):
+    asked, write_result, results = asyncio.Event(), Runtime.write_result, SiteApi.results
+
+    def commit_once_asked(runtime, end):
+        write_result(runtime, end)
+        runtime._end_committed = asyncio.ensure_future(asked.wait())
+
+    def come_back(clinic, _bank):
+        assert clinic.results()["phase"] == "Succeeded"
+        clinic.poll("done")
+
+    assert serve(vanish, results_seconds=0.01) == ["clinic"]
+    monkeypatch.setattr(Runtime, "write_result", commit_once_asked)
+    monkeypatch.setattr(SiteApi, "results", lambda *arguments: asked.set() or results(*arguments))
+    assert serve(come_back, DeliveringCoordinator, attempt=2, results_seconds=0.01, delivery_seconds=HANG_SECONDS) == []
 
 
 def test_nothing_is_owed_if_a_hub_serves_the_results(serve):
