@@ -129,7 +129,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(cl
             fedjob("submit", str(study.EXAMPLE / job.name.removeprefix("heart-")), "--detach")
         waiting = ("hospital-a, hospital-b, hospital-c", "it is waiting for approval at the site")
         jobs[0].wait("the reports", lambda now: now.progress and waiting in [(one.workers, one.reason) for one in now.progress.missing])
-        assert ": ".join(waiting) in " ".join(fedjob("why", jobs[0].name).split())
+        assert f"{waiting[0]}: each is waiting for approval at the site" in " ".join(fedjob("why", jobs[0].name).split())
         with ThreadPoolExecutor() as stewards:
             for job in jobs:
                 pages = stewards.map(partial(approve, job=job.name, comparison=True), [console for console, _ in sites])
