@@ -11,10 +11,11 @@ import threading
 import time
 import uuid
 from http import HTTPStatus
+from random import SystemRandom
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from pydantic import ValidationError
-from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_random_exponential
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_exponential
 from tenacity.nap import sleep_using_event
 
 from fedcore._util.process.log import log_event
@@ -76,7 +77,7 @@ _NEXT_SECONDS = 1.0
 """How long the coordinator may hold its response to a report, in order to attach the next task. The wait is short because it delays a
 shutdown, and because longer rounds gain little from saving two requests.
 """
-_JITTER = wait_random_exponential(multiplier=0.1, max=5.0)
+_BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
 
 
 class Session:
@@ -479,4 +480,5 @@ def _pause_seconds(state: RetryCallState) -> float:
     """Return the delay before the next attempt: the time that the coordinator requested, plus jittered exponential backoff."""
     error = state.outcome.exception() if state.outcome is not None else None
     requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
-    return requested + _JITTER(state)
+    # Tenacity's own jitter draws from the global generator, which the task may be using in another thread.
+    return requested + SystemRandom().uniform(0, _BACKOFF(state))

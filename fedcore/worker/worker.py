@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass, replace
+from random import SystemRandom
 from typing import TYPE_CHECKING, NoReturn
 
 from fedcore._util.process.log import log_event, log_failure
@@ -171,7 +171,7 @@ class WorkerLoop:
                 # Ask for the next task with the lost session: a worker that was scaled away is then told to stop.
                 continue
             except ModelGoneError:
-                self._stopping.wait(random.uniform(0, _MODEL_GONE_SECONDS))
+                self._stopping.wait(SystemRandom().uniform(0, _MODEL_GONE_SECONDS))
             except WeightsFormatError as error:
                 raise WorkerExitError(ExitStatus(ExitReason.CRASHED, str(error))) from error
         raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop"))

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import re
+import random
 import socket
 import sys
 from collections import deque
@@ -236,6 +237,19 @@ def test_busy_answer_is_retried_with_the_same_update(server, start):
     assert toy().TRAINED == [1]
     server.stop_worker()
     run.end()
+
+
+def test_retries_do_not_draw_from_the_generator_of_the_task(server, start):
+    """Heartbeats are retried while the task trains, so an outage would change its random numbers."""
+    run = start(server.url)
+    server.wait_for(lambda: len(server.params_of("fedcore.register")) == 2)
+    before = random.getstate()
+    server.downloads.extend([0, None])  # a broken connection, and then a model that is gone
+    server.add_tasks(server.train(1))
+    server.wait_for(lambda: len(server.params_of("GET")) == 2)
+    server.stop_worker()
+    run.end()
+    assert random.getstate() == before
 
 
 def test_upload_with_a_wrong_checksum_is_repeated(server, start):
