@@ -41,5 +41,5 @@ def test_a_running_job_follows_a_change_of_authority(operator, cluster, namespac
     wait_until("a certificate of the new authority", lambda: certificates("coordinator-1") != issued)
     job.delete_pod("worker-1-1")
     wait_until("a worker that trusts only the new authority", lambda: is_ready("worker-1-2"))
-    status = job.status()
-    assert (status.phase, status.restarts, status.coordinator.attempt) == ("Running", 0, 1), operator.log()
+    status = job.wait("the job to be running again", lambda status: status.phase == "Running")
+    assert (status.restarts, status.coordinator.attempt) == (0, 1), operator.log()

@@ -22,6 +22,8 @@ def task(context):
 
     def strike_first(loop, order, client):
         victim, step = FAULTS[order.round - 1] if order.sum is not None else (None, None)
+        if step == "open" and order.sum.step == "agree":  # with these shares, a complete sum would skip the "open" step
+            order = order.model_copy(update={"sum": order.sum.model_copy(update={"encrypted_shares": {}})})
         if order.sum is not None and order.sum.step == step:
             with suppress(FileExistsError):
                 Path(__file__).with_name(f"{victim}-{step}.killed").touch(exist_ok=False)
