@@ -151,6 +151,7 @@ _CHANCES = {
 _TRAIT_CHANCES = {"large": 0.1, "empty": 0.3, "oversized": 0.2, "miscounts": 0.25, "diverges": 0.3, "fails-evaluation": 0.3}
 _PARAMETERS = {"learningRate": "0.3", "momentum": "0.5", "beta1": "0.6", "beta2": "0.7", "tau": "0.1"}
 _STOPS_ON_TEST_SET = [("workers.evaluators", 1), ("evaluation.metric", "test_loss"), ("evaluation.patience", 1)]
+_MASKED_TRIO = [("workers.replicas", 3), ("security.secureAggregation.mode", "required")]
 STOP_EARLY = {"evaluation.patience": 1, "evaluation.minDelta": 1e9}
 SETTINGS = [(path, value) for path, values in OPTIONS.items() for value in values]
 PAIRS = [(one, other) for one, other in combinations(SETTINGS, 2) if one[0] != other[0]]
@@ -264,7 +265,7 @@ def is_accepted(options):
 
 def complete(pair):
     """Return accepted options that include a pair and at most one more setting, if necessary with what those depend on; or None."""
-    sizes = [], [("workers.replicas", 3)], [("workers.replicas", 6)], [("evaluation.metric", "loss")], _STOPS_ON_TEST_SET
+    sizes = [], [("workers.replicas", 3)], [("workers.replicas", 6)], [("evaluation.metric", "loss")], _STOPS_ON_TEST_SET, _MASKED_TRIO
     candidates = (dict([*size, *more, *pair]) for size in sizes for more in [(), *((setting,) for setting in SETTINGS)])
     return next(filter(is_accepted, candidates), None)
 
