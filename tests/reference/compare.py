@@ -47,9 +47,11 @@ def check(scenario):
     """Raise AssertionError if a job differs from the reference, and otherwise return its record."""
     job, (record, start_file) = model.Job(scenario.spec), run(scenario)
     continued = max((event["seq"] for event in record.events if event["event"] == "run_continued"), default=0)
-    record.events = [
-        event for event in record.events if event["seq"] > continued or not ("final" in event or event["event"] == "site_evaluated")
-    ]
+    # A run that is continued after its last round keeps its final evaluation.
+    if any(event["seq"] > continued and (event["event"] == "round_closed" or "final" in event) for event in record.events):
+        record.events = [
+            event for event in record.events if event["seq"] > continued or not ("final" in event or event["event"] == "site_evaluated")
+        ]
     end = record.events[-1]
     assert end["event"] == "run_finished", "the job does not end"
     retrained = scenario.faults or "diverges" in job.parameters["traits"] or "outlier" in job.parameters["traits"]
