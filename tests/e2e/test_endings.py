@@ -21,8 +21,7 @@ FAILS = {"spec": {"containers": [{"name": "worker", "command": ["sh", "-c", "ech
 COORDINATOR_FAILS = {"spec": {"containers": [{"name": "coordinator", "command": ["sh", "-c", "echo no luck >&2; exit 1"]}]}}
 ONCE = '[ "$FEDCORE_ATTEMPT" = 1 ] && exec fedcore worker; exec sleep 600'
 """A worker whose later attempts never come: quorum is lost, and nobody is given up."""
-GOOD_ROUNDS = 30
-"""Of 0.4 s each: longer than it takes for a status to be written for mere progress."""
+GOOD_ROUNDS = 5
 NOWHERE = "localhost/nowhere/nothing:typo"
 NOT_PULLED = "worker-0 and worker-1 are waiting: the image cannot be pulled"
 FILL = "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); time.sleep(600)"
@@ -76,7 +75,7 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             {"workers": two, "rounds": ENDLESS_ROUNDS, "quorum": {"percent": 100, "lossGracePeriodSeconds": 5}},
             command=["sh", "-c", ONCE],
         ),
-        apply_slow_job(cluster, namespace, "good", {"workers": two, "rounds": GOOD_ROUNDS}, pod={"initContainers": [proxy]}),
+        apply_slow_job(cluster, namespace, "good", {"workers": two, "rounds": GOOD_ROUNDS}, pod={"initContainers": [proxy]}, hold=2),
         apply_slow_job(cluster, namespace, "late", {"workers": two, "rounds": ENDLESS_ROUNDS, "activeDeadlineSeconds": 15}),
         apply_job(cluster, namespace, "spent", {"workers": two | {"template": FAILS, "maxRestartsPerWorker": 1}, "failurePolicy": SOON}),
         apply_job(
@@ -112,6 +111,9 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
         watchers[name] = fedjob.start("watch", name, "--timeout=10m")
     by_name["lost"].wait_quorum()
     by_name["lost"].delete_pod("worker-1-1")
+    # The operator polls for progress, so on a busy machine it could miss every round of a job that is not held.
+    by_name["good"].wait("a closed round", lambda status: status.progress is not None and status.progress.recent_rounds)
+    by_name["good"].release()
     # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the cause.
     wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "typo"))
     by_name["typo"].patch({"startupDeadlineSeconds": 1})

@@ -62,10 +62,11 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namesp
 
 def test_a_killed_worker_goes_on_with_its_personal_layer(operator, local_cluster, namespace, numpy_worker_image):
     spec = {"task": {"entrypoint": "personal_task:task", "parameters": {}}, "workers": {"replicas": 2, "stateClaimTemplate": CLAIM}}
-    job = apply_slow_job(local_cluster, namespace, "personal", {**EXACT, **ON_A_VOLUME, **spec, "rounds": 100})
+    job = apply_slow_job(local_cluster, namespace, "personal", {**EXACT, **ON_A_VOLUME, **spec, "rounds": 50}, hold=40)
     job.wait_quorum()
     job.wait_asked(10)
     kill_container(local_cluster, namespace, "personal-worker-1-1")
+    job.release()
     assert job.wait_end() == "Completed", operator.log()
     assert job.status().workers.restarts == 1
     updates = [one for one in read_run(job, numpy_worker_image).of("update") if one["worker"] == "worker-1" and one.get("metrics")]

@@ -9,11 +9,12 @@ from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.history import recorded
-from tests.e2e.jobs import apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, apply_slow_job
 
 pytestmark = pytest.mark.e2e
 
 OWNED = "pods,services,networkpolicies,poddisruptionbudgets,persistentvolumeclaims,secrets"
+ENDLESS = {"rounds": ENDLESS_ROUNDS, "workers": {"replicas": 2}}
 
 
 def children(job, uid):
@@ -24,7 +25,7 @@ def children(job, uid):
 
 def test_a_deleted_job_leaves_nothing_and_its_name_is_free_at_once(operator, cluster, namespace):
     short = {"rounds": 10, "workers": {"replicas": 2}}
-    job = apply_slow_job(cluster, namespace, "again", {"workers": {"replicas": 2}})
+    job = apply_slow_job(cluster, namespace, "again", ENDLESS)
     job.wait_quorum()
     uid = job.get("fj", "again")["metadata"]["uid"]
     assert len(children(job, uid)) == 10, children(job, uid)
@@ -47,7 +48,7 @@ def test_a_deleted_job_leaves_nothing_and_its_name_is_free_at_once(operator, clu
 
 def test_a_namespace_goes_with_its_running_job_and_no_error_is_left(operator, cluster):
     with cluster.namespace() as namespace:
-        job = apply_slow_job(cluster, namespace, "doomed", {"workers": {"replicas": 2}})
+        job = apply_slow_job(cluster, namespace, "doomed", ENDLESS)
         job.wait_quorum()
         began = time.time()
         cluster.kubectl("delete", f"namespace/{namespace}", "--wait=false")
@@ -64,7 +65,7 @@ def test_a_namespace_goes_with_its_running_job_and_no_error_is_left(operator, cl
 
 def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, cluster, namespace):
     ends = apply_slow_job(cluster, namespace, "ends", {"rounds": 3, "workers": {"replicas": 2}}, hold=2)
-    goes = apply_slow_job(cluster, namespace, "goes", {"workers": {"replicas": 2}})
+    goes = apply_slow_job(cluster, namespace, "goes", ENDLESS)
     ends.wait_quorum()
     goes.wait_quorum()
     operator.scale(0)
