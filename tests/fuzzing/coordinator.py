@@ -258,6 +258,11 @@ class FuzzingCoordinator:
                 number += not (number and self._does("repeat"))
                 model = model if self._does("reuse the model") else (model + 1) % 3
                 self._play_round(number, model)
+            if self._rates and not self.seen.shares:  # what the broken rounds have revealed may help to decode a later sum
+                self._rates = {}
+                for site in self.sites:  # each refusal has cost it a start
+                    site.starts = 0
+                self._play_round(number + 1, model)
         finally:
             for site in self.sites:
                 site.kill()

@@ -24,7 +24,7 @@ class Site:
         self.index, self.habit = index, None
         self.updates = []
         """The direction of each update that the task has trained."""
-        self._coordinator, self._thread, self._order, self._starts = coordinator, None, None, 0
+        self._coordinator, self._thread, self._order, self.starts = coordinator, None, None, 0
         self._resumed, self._paused = threading.Semaphore(0), threading.Semaphore(0)
         self._options = WorkerOptions(
             coordinator="http://127.0.0.1:1",
@@ -39,8 +39,8 @@ class Site:
 
     def give(self, order):
         """Let the worker carry out an order. If it has exited, start it again first, as a supervisor would."""
-        if self._thread is None and self._starts < self.max_starts:
-            self._starts += 1
+        if self._thread is None and self.starts < self.max_starts:
+            self.starts += 1
             self._thread = threading.Thread(target=self._main, daemon=True)
             self._thread.start()
             self._paused.acquire()
