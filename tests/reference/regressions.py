@@ -5,6 +5,34 @@ from tests.reference.jobs import Faults, Scenario, expand
 _SITES = {"workers.sites": expand({"workers.sites": True})["workers.sites"]}
 REGRESSIONS = [
     Scenario(
+        272,
+        {
+            "rounds": 1,
+            "workers.replicas": 4,
+            "quorum.percent": 50,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "quorum.workersPerRound": 3,
+            "transport.download": "int8",
+            "workers.maxSamples": 2000000,
+            "evaluation.baselines": True,
+            "workload.minEpochs": 0.4,
+            "workload.epochs": 2.0,
+            "aggregation.clipNorm": 0.4,
+            "aggregation.serverOptimizer": "fedavgm",
+            "coordinator.checkpoint.keep": 2,
+            "evaluation.metric": "loss",
+            "security.secureAggregation.colluding": 2,
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": "buffers dtypes empty fails-evaluation fewer-samples mutating-evaluate outlier personal",
+                "odd": "0 of 4",
+            },
+        },
+        Faults(lost_requests={14}, coordinator_crashes={10, 11}, slow={(0, 1): 2.2}, stops_early=True),
+        {},
+        is_random=True,
+    ),
+    Scenario(
         1524,
         {
             "rounds": 1,
