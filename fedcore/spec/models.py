@@ -1406,7 +1406,7 @@ class FederatedJob(Model):
                 "spec",
                 f"{_NOT_STARTED} || !has(self.spec.simulation) && {_UNMASKED.replace('self.', 'self.spec.')}"
                 " || self.spec.workers.replicas == oldSelf.spec.workers.replicas"
-                " && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound",
+                f" && {_unchanged('spec.quorum.workersPerRound')}",
                 "workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started",
             ),
             _root_rule(

@@ -47,6 +47,11 @@ def test_exclusive_bounds_reach_the_api_server_and_the_reference():
     assert "| `privacy.epsilon` | a number above 0 and at most 50.0 |" in reference()
 
 
+def test_no_rule_compares_optional_values():
+    """Kubernetes 1.31 finds no bound for the cost of ``a.?x == b.?x``, and rejects the whole CRD. 1.35 accepts it."""
+    assert re.findall(r"\.\?[\w.?]+ [=!]= \S+", definition_yaml()) == []
+
+
 def test_the_commands_print_both():
     assert CliRunner().invoke(app, ["crd"]).stdout == definition_yaml()
     assert CliRunner().invoke(app, ["crd", "federatedsites"]).stdout == definition_yaml(SITES)

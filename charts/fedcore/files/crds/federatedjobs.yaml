@@ -1814,7 +1814,7 @@ spec:
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
         - fieldPath: .spec
           message: workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started
-          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && !(has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''required'' : size(self.spec.workers.sites) > 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && self.spec.quorum.?workersPerRound == oldSelf.spec.quorum.?workersPerRound'
+          rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && !(has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''required'' : size(self.spec.workers.sites) > 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && has(self.spec.quorum.workersPerRound) == has(oldSelf.spec.quorum.workersPerRound) && (!has(self.spec.quorum.workersPerRound) || self.spec.quorum.workersPerRound == oldSelf.spec.quorum.workersPerRound)'
         - fieldPath: .spec.workers.replicas
           message: workers.replicas is immutable once a job with evaluators has started
           rule: '!has(oldSelf.?status.startTime) || self.spec.workers.evaluators == 0 || self.spec.workers.replicas == oldSelf.spec.workers.replicas'
