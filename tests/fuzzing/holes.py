@@ -96,7 +96,7 @@ POLICY_HOLES = {
         "answer to .*: eval_samples",
         [
             (_GATE, "self._count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
-            ("models/boosting/task.py", "Evaluated(len(rows), scores)", "Evaluated(len(labels), scores)"),
+            ("models/boosting/task.py", "Evaluated(len(rows), ", "Evaluated(int(known.sum()), "),
         ],
     ),
     "failures are not limited": PolicyHole("task", "requests have failed", [(_GATE, "MAX_FAILURES = 3", "MAX_FAILURES = 1000")]),

@@ -4,6 +4,7 @@ import pytest
 
 from tests.fuzzing.coordinator import play_quietly
 from tests.fuzzing.holes import HISTORIES, HOLES, find
+from tests.support.mutations import is_applicable
 
 _BATCH = 100
 
@@ -19,3 +20,7 @@ def test_a_fuzzing_coordinator_decodes_no_update(first):
 @pytest.mark.parametrize("hole", HOLES)
 def test_it_finds_a_former_hole(hole):
     assert find(hole)
+
+
+def test_each_former_hole_can_still_be_opened():
+    assert [name for name, replacements in HOLES.items() if not is_applicable(replacements)] == []

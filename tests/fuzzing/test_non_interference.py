@@ -7,6 +7,7 @@ import pytest
 from tests.fuzzing.holes import HISTORIES, POLICY_HOLES, find
 from tests.fuzzing.non_interference.checks import check_seeds, find_shallow
 from tests.fuzzing.non_interference.jobs import JOBS
+from tests.support.mutations import is_applicable
 
 _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
 
@@ -23,3 +24,7 @@ def test_records_change_no_clear_message_and_no_approval_is_exceeded(seeds, kind
 @pytest.mark.parametrize("hole", POLICY_HOLES)
 def test_it_finds_a_former_hole_of_the_policy(hole):
     assert find(hole)
+
+
+def test_each_former_hole_can_still_be_opened():
+    assert [name for name, hole in POLICY_HOLES.items() if not is_applicable(hole.replacements)] == []

@@ -6,7 +6,7 @@ from tests.reference.compare import check, check_seed, run
 from tests.reference.jobs import LONG_RUN, SHORT_RUN, Faults, Scenario, draw, expand
 from tests.reference.mutations import MUTATIONS, find
 from tests.reference.regressions import REGRESSIONS
-from tests.support.mutations import REPOSITORY
+from tests.support.mutations import is_applicable
 
 _BATCH = 100
 
@@ -41,8 +41,7 @@ def test_the_short_run_finds_a_former_bug(bug):
 
 
 def test_each_former_bug_can_still_be_put_back():
-    outdated = [bug for bug, (file, correct, _) in MUTATIONS.items() if (REPOSITORY / "fedcore" / file).read_text().count(correct) != 1]
-    assert outdated == []
+    assert [bug for bug, replacement in MUTATIONS.items() if not is_applicable([replacement])] == []
 
 
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():

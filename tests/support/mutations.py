@@ -9,6 +9,11 @@ from pathlib import Path
 REPOSITORY = Path(__file__).parents[2]
 
 
+def is_applicable(replacements):
+    """Return whether each text that `run_mutated` would replace still occurs exactly once."""
+    return all((REPOSITORY / "fedcore" / file).read_text().count(correct) == 1 for file, correct, _ in replacements)
+
+
 def run_mutated(replacements, script):
     """Return what a script prints. Each replacement is a file of the package, a text that occurs once in it, and the new text."""
     with tempfile.TemporaryDirectory() as folder:
