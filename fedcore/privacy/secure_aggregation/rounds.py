@@ -22,7 +22,7 @@ from fedcore.engine.state import Stage
 from fedcore.engine.welcome import make_welcome
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.privacy.secure_aggregation.keys import is_weak
-from fedcore.privacy.secure_aggregation.metrics import METRIC, TRAIN_LOSS, TRAIN_METRIC, metric_name
+from fedcore.privacy.secure_aggregation.metrics import FAILURE, METRIC, TRAIN_LOSS, TRAIN_METRIC, metric_name
 from fedcore.privacy.secure_aggregation.secure_sum import SecureSum, SumProgress
 from fedcore.protocol.auth.keys import is_signed
 from fedcore.protocol.cohort import SUM_FORMAT, SumContext
@@ -31,7 +31,7 @@ from fedcore.protocol.messages import SumStep, TaskKind, TaskOrder
 from fedcore.protocol.reasons import EndReason, Outcome, Result
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
@@ -85,6 +85,7 @@ class SecureRounds(RoundProtocol):
         self._offers: dict[int, SumAnswer] = {}
         self._uploads: dict[int, tuple[Worker, msg.SubmitUpdate, float]] = {}
         """Masked updates by index, with their time of arrival. They are recorded once they are known to count."""
+        self._final_offers: Mapping[int, SumAnswer] = {}
         self._outcome = Outcome.FULL
         self._blocked_by = ""
         self._cached_groups: tuple[Spec, int | None, list[WorkerGroup]] | None = None
@@ -357,18 +358,26 @@ class SecureRounds(RoundProtocol):
 
     def reset(self) -> None:
         """Drop the sum."""
-        self.sum = None
+        self.sum, self._final_offers = None, {}
 
     # -- the metrics of the final model ----------------------------------------------------------------------------------------------------
 
     def combine_evaluations(self, deferred: Mapping[int, SumAnswer]) -> None:
         """Start the sum of the metrics."""
         live = {worker.index for worker in self.state.members.live()}
+        self._final_offers = deferred
         self._begin_sum({index: offer for index, offer in deferred.items() if index in live})
 
     def evaluations(self) -> dict[int, ClientMetrics]:
-        """Return the unmasked metrics."""
-        return {} if self.sum is None else _as_evaluations(self.sum)
+        """Return the unmasked metrics, and the failed ones. A failure is not masked, so it counts even if its worker is in no sum."""
+        prefix = FAILURE + METRIC
+        failures = (
+            (index, samples, name.removeprefix(prefix))
+            for index, offer in self._final_offers.items()
+            for name, samples in offer.metric_weights.items()
+            if name.startswith(prefix)
+        )
+        return {} if self.sum is None else _as_evaluations(self.sum, failures)
 
 
 def _take_metrics(current: Round, masked: SecureSum) -> None:
@@ -379,7 +388,7 @@ def _take_metrics(current: Round, masked: SecureSum) -> None:
         current.results[index] = ClientMetrics(current.results[index].samples, means)
     for index, _, name in masked.failures(TRAIN_METRIC):
         current.results[index] = current.results[index]._replace(failed=(*current.results[index].failed, name))
-    if current.evaluate_base and (evaluations := _as_evaluations(masked)):
+    if current.evaluate_base and (evaluations := _as_evaluations(masked, masked.failures(METRIC))):
         # The first holder carries a group's statistic, so members of an earlier attempt must not remain beside the new ones.
         for part in masked.parts:
             for index in part.group.organisations if evaluations.keys() & part.group.organisations.keys() else ():
@@ -387,10 +396,11 @@ def _take_metrics(current: Round, masked: SecureSum) -> None:
         current.evaluations |= evaluations
 
 
-def _as_evaluations(masked: SecureSum) -> dict[int, ClientMetrics]:
+def _as_evaluations(masked: SecureSum, failures: Iterable[tuple[int, int, str]]) -> dict[int, ClientMetrics]:
     """Convert the validation metrics of a masked sum to per-member evaluations, which the engine can pool as usual.
 
     Every member gets its group's mean. A group's statistic is assigned to its first holder only, so that it is counted once.
+    ``failures`` has the worker, its samples and the name of each failed metric.
     """
     evaluations: dict[int, ClientMetrics] = {}
     for index, own in masked.unmask_metrics().items():
@@ -403,7 +413,7 @@ def _as_evaluations(masked: SecureSum) -> dict[int, ClientMetrics]:
             one = evaluations.get(index, ClientMetrics(samples, {}))
             statistics = {**(one.statistics or {}), name: f"{statistic.shape}/" if position else statistic.to_text()}
             evaluations[index] = one._replace(metrics=one.metrics | ({} if value is None else {name: value}), statistics=statistics)
-    for index, samples, name in masked.failures(METRIC):
+    for index, samples, name in failures:
         one = evaluations.get(index, ClientMetrics(samples, {}))
         evaluations[index] = one._replace(failed=(*one.failed, name))
     return evaluations
