@@ -12,6 +12,7 @@ import numpy as np
 from fedcore import metrics
 from fedcore.tasks import Evaluated, Trained
 from fedcore.tasks.private_steps import PrivateSteps
+from fedcore.tasks.seeds import current_secret
 
 TRAITS = {
     "buffers": "has running statistics, a frozen tensor, an integer counter and a mask",
@@ -98,7 +99,9 @@ class AwkwardTask:
 
     def train(self, weights, work):
         generator, state = np.random.default_rng(work.seed), self.context.state
-        shift = self.split + self._draw("train", work.round) + (self.context.replicas + self.context.seed % 7) / 10
+        # A secret seed also depends on the epochs, which may differ when a round is repeated: equal noise on two inputs would cancel.
+        inputs = [work.epochs] if current_secret() and current_secret().always else []
+        shift = self.split + self._draw("train", work.round, *inputs) + (self.context.replicas + self.context.seed % 7) / 10
         shift += work.config.get("shift", 0.0)  # see strategies.py
         shift += float(np.sum(work.extra.get("pull", 0.0)))
         if "visits" in work.extra:
@@ -180,13 +183,13 @@ class AwkwardTask:
         state = {name: array.copy() for name, array in self.context.state.items()}
         process.get().record.finished[self.index] = {name: tensor.copy() for name, tensor in weights.items()}, state
 
-    def _draw(self, purpose, round_number):
+    def _draw(self, purpose, round_number, *inputs):
         """Use the global generators. If their seed is secret, the numbers are only recorded, since the reference cannot know them."""
         if "global-random" not in self.traits:
             return 0.0
         value = random.random() + np.random.random()  # noqa: NPY002 - the global generator is the point
         if process.get() is not None:
-            process.get().record.draws[purpose, self.index, round_number].add(value)
+            process.get().record.draws[purpose, self.index, round_number, *inputs].add(value)
         return 0.0 if self.context.parameters.get("secret") else value
 
     def _misbehaves(self, trait, work):
