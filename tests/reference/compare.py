@@ -3,7 +3,7 @@
 import io
 import pprint
 import tempfile
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import redirect_stderr
 from functools import partial
 from pathlib import Path
@@ -78,7 +78,7 @@ def check(scenario):
     secrets = read_secrets(scenario, job, record, closed) if job.client_private else {}
     expected = model.run(job, AwkwardTask, timing, start_file, scenario.relays, secrets)
 
-    check_participation(scenario, job, timing, expected)
+    check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
     assert "workers_lost_state" not in record.summary
     assert record.summary.get("best", {}).get("round") == best
@@ -171,7 +171,7 @@ def read_timing(job, record, closed):
     return model.Timing(on_time, late, {key: epochs for key, (_, epochs) in trainings.items()}, answered, lost, record.cohorts)
 
 
-def check_participation(scenario, job, timing, expected):
+def check_participation(scenario, job, record, timing, expected):
     """Check what the job defines of the timing that the reference was given."""
     spec = scenario.spec
     lowest, highest = spec.get("workload.minEpochs", 0.1), spec.get("workload.maxEpochs", job.epochs)
@@ -189,7 +189,8 @@ def check_participation(scenario, job, timing, expected):
             assert len(one.counted) >= required_updates(spec), where
             if not job.secure:  # there a whole group replaces a dropout
                 # A worker is replaced if it is rejected, restarts, or has spent its privacy budget.
-                dropouts = len(one.rejected) + len(scenario.faults.worker_crashes) + (job.private and number > 1) * job.clients
+                rejected = one.rejected | (find_rejected_twice(record, number) if scenario.faults.lost_replies else set())
+                dropouts = len(rejected) + len(scenario.faults.worker_crashes) + (job.private and number > 1) * job.clients
                 assert one.counted <= set(one.order[: job.per_round + dropouts]), f"a client counted without being sampled in {where}"
         replaces = job.per_round < job.clients and not job.simulated
         waits_for_all = spec["quorum.percent"] == 100 and not (job.private or replaces)
@@ -198,6 +199,13 @@ def check_participation(scenario, job, timing, expected):
             before = expected.rounds.get(number - 1)
             busy = set() if waits_for_all or before is None else before.rejected  # they may still be on their second attempt
             assert one.counted >= one.sampled - one.rejected - busy, f"a valid update did not count in {where}"
+
+
+def find_rejected_twice(record, number):
+    """Return the workers with two rejections in a round. One invalid update is enough for that if a lost reply makes them resend it."""
+    updates = (event for event in record.events if event["event"] == "update" and event["round"] == number)
+    rejections = Counter(int(event["worker"].removeprefix("worker-")) for event in updates if event["result"] == "rejected")
+    return {index for index, count in rejections.items() if count >= 2}
 
 
 def check_metrics(scenario, job, record, closed, expected):

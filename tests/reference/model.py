@@ -573,10 +573,13 @@ def run(job, create_task, timing, start_file, relays, secrets):
     evaluators = [Client(job, job.clients + number, create_task) for number in range(job.evaluators)]
     result, optimizer_state, late = Result([model], clients=clients), {}, []
 
-    def evaluate(round_number, indexes):
+    def evaluate(round_number, indexes, *, is_final=False):
         groups = secure_groups(job, round_number + 1, indexes)
         groups = [{i: (clients[i].eval_samples, report(i, round_number)) for i in group if clients[i].evaluates} for group in groups]
         reports = with_coarse_bins(job, groups) if job.coarse else [[own for _, own in group.values()] for group in groups]
+        if is_final:  # a failure is not masked, so it counts even if its group is too small for a sum
+            outside = set(indexes).difference(*groups)
+            reports.append([{name: one for name, one in report(i, round_number).items() if one.failed} for i in outside])
         tests = pool([one.evaluate(model, round_number) for one in evaluators])
         measures = pool_groups(job, reports) | {f"test_{name}": one for name, one in tests.items()}
         if measures:
@@ -645,7 +648,8 @@ def run(job, create_task, timing, start_file, relays, secrets):
         evaluate(len(timing.on_time), timing.stopping)
         return result
     present = [index for index, client in clients.items() if client.evaluates and index not in timing.lost]
-    evaluate(len(timing.on_time), present if timing.on_time or not job.private else [])  # no budget is set aside for the initial model
+    has_budget = timing.on_time or not job.private  # none is set aside for the initial model
+    evaluate(len(timing.on_time), present if has_budget else [], is_final=True)
     return result
 
 
