@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore._util.extras import install_hint
 from fedcore._util.text import count
 from fedcore.privacy.errors import AccountingError
 
@@ -112,7 +113,7 @@ def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float
         from dp_accounting.pld.privacy_loss_distribution import PrivacyLossDistribution
         from dp_accounting.pld.privacy_loss_mechanism import AdjacencyType, GaussianPrivacyLoss
     except ImportError as error:
-        raise AccountingError("differential privacy needs dp-accounting; run pip install '.[privacy]' in the FedCore checkout") from error
+        raise AccountingError(f"differential privacy needs dp-accounting; {install_hint('privacy')}") from error
 
     def distribution(adjacency: Any) -> Any:
         bounds = GaussianPrivacyLoss(noise_multiplier, sampling_prob=sampling_rate, adjacency_type=adjacency).connect_dots_bounds()

@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.extras import install_hint
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.run_files import EVENTS, JOB, PLOTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from fedcore.reporting.history import RunHistory
     from fedcore.reporting.summary import End
 
-INSTALL_HINT = "run pip install '.[report]' in the FedCore checkout"
+INSTALL_HINT = install_hint("report")
 _FROM_EVENTS = ("run_id", "rounds_completed", "duration_s", "updates", "bytes")
 _FROM_SUPERVISOR = ("phase", "reason", "message", "exit_code", "worker_restarts", "coordinator_restarts")
 

@@ -91,8 +91,8 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
             return str(path)
         try:
             table = read_table(path, **table_format)
-        except ImportError:
-            raise ValueError("reading a table needs the tables extra: pip install 'fedcore-fl[tables]'") from None
+        except ImportError as error:
+            raise ValueError(str(error)) from None
         except (ValueError, OSError) as error:
             raise ValueError(f"{error}\nTo declare the table's format, repeat this command with --format KEY=VALUE") from None
         if missing := [column for column in (checked.person, *(checked.columns or ())) if column and column not in table.columns]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.extras import install_hint
 from fedcore.tables.table_format import find_format_file, read_format
 from fedcore.tasks.errors import InvalidParameterError, TableError, TaskSetupError
 
@@ -107,7 +108,7 @@ def read_table(path: Path | str, *, usecols: Collection[str] | None = None, floa
     try:
         import polars as pl
     except ImportError as error:
-        raise ImportError("reading tables needs polars; run pip install '.[tables]' in the FedCore checkout") from error
+        raise ImportError(f"reading tables needs polars; {install_hint('tables')}") from error
 
     path = Path(path)
     files = sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"}) if path.is_dir() else [path]

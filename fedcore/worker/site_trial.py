@@ -10,6 +10,7 @@ import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fedcore._util.extras import EXTRAS
 from fedcore._util.text import count
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
@@ -175,7 +176,7 @@ class _SiteTrial:
         while (origin := chain[-1].__cause__) is not None and origin not in chain:
             chain.append(origin)
         if module := next((one.name for one in chain if isinstance(one, ModuleNotFoundError) and one.name), None):
-            return _lacks_packages(["fedcore-fl[tables]"]) if self._grant.disclosure.is_built_in else _lacks_module(module)
+            return _lacks_packages(EXTRAS["tables"].split()) if self._grant.disclosure.is_built_in else _lacks_module(module)
         text = f"{error.status.message}: {error.status.detail}".removesuffix(": ") if isinstance(error, WorkerExitError) else str(error)
         text = text.removeprefix("error: ").removeprefix("creating the task failed: ")[:_MAX_PROBLEM_CHARS].rstrip(".")
         if "ModuleNotFoundError" in text:  # from a script, which runs in another process

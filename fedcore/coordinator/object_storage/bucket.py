@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, stop_when_event_set, wait_random_exponential
 
+from fedcore._util.extras import install_hint
 from fedcore._util.process.log import log_event
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
 
@@ -19,7 +20,7 @@ try:
     from obstore import exceptions
     from obstore.store import MemoryStore, S3Store
 except ModuleNotFoundError:
-    raise BucketError("s3:// needs the package obstore; run pip install '.[s3]' in the FedCore checkout") from None
+    raise BucketError(f"s3:// needs the package obstore; {install_hint('s3')}") from None
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.extras import install_hint
 from fedcore.models.network.layers import list_layers
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription
 
@@ -28,7 +29,7 @@ def to_onnx(weights: Weights) -> bytes:
     try:
         from onnx import TensorProto, helper, numpy_helper
     except ImportError as error:
-        raise ImportError("exporting a network needs onnx; run pip install '.[onnx]' in the FedCore checkout") from error
+        raise ImportError(f"exporting a network needs onnx; {install_hint('onnx')}") from error
 
     description = ModelDescription.from_tensor(weights[DESCRIPTION])
     center, scale = description.scales.get(description.target, (0, 1))

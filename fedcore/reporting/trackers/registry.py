@@ -9,6 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TypeAlias
 
+from fedcore._util.extras import install_hint
 from fedcore.reporting.trackers.protocol import Tracker
 
 Maker: TypeAlias = Callable[[], Tracker]
@@ -62,7 +63,7 @@ def _shipped(name: str) -> Maker:
     if known is None:
         raise TrackerError(f'unknown tracker "{name}"; choose {", ".join(_SHIPPED)} or your own MODULE:CLASS')
     if find_spec(known.needs) is None:
-        raise TrackerError(f"{name}: {known.needs} is not installed; run pip install '.[{known.extra}]' in the FedCore checkout")
+        raise TrackerError(f"{name}: {known.needs} is not installed; {install_hint(known.extra)}")
     for variable, meaning in known.variables.items():
         if not os.environ.get(variable):
             raise TrackerError(f"{name}: {variable} is not set; set it to {meaning}")

@@ -48,5 +48,5 @@ def test_what_cannot_work_is_refused(name, said, monkeypatch):
 @pytest.mark.parametrize(("name", "needs"), [("tensorboard", "tensorboardX"), ("mlflow", "mlflow")])
 def test_a_missing_extra_is_refused(name, needs, monkeypatch):
     monkeypatch.setattr(registry, "find_spec", lambda module: None if module == needs else object())
-    with pytest.raises(TrackerError, match=rf"{name}: {needs} is not installed; run pip install '\.\[{name}\]' in the FedCore checkout"):
+    with pytest.raises(TrackerError, match=f"{name}: {needs} is not installed; run `pip install {needs.lower()}"):
         find_trackers([name])
