@@ -1,13 +1,20 @@
 """Random scripts give the result of the reference. ``python -m tests.reference.scripts SEED`` replays one."""
 
+import threading
+from multiprocessing.connection import Connection
+
 import pytest
 
+from fedcore.integrations.scripts.messages import ScriptCommand
+from support.limits import HANG_SECONDS
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.idioms import IDIOMS, LONG_RUN, SHORT_RUN, draw, write
 from tests.reference.scripts.mutations import MUTATIONS, find
 from tests.support.mutations import REPOSITORY
 
 pytest.importorskip("torch")
+
+from torch.utils.data import DataLoader
 
 from fedcore.integrations.scripts.optimizers import PendingGradients
 from tests.reference.scripts.compare import ScriptCopy, check, check_seed
@@ -70,6 +77,38 @@ def test_a_straggler_trains_fewer_whole_epochs():
     scenario = job(options, slow={(2, 1): 30.0})
     epochs = check(write(_PLAIN | {"accumulation": 8}), scenario)
     assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [[3, 3, 3], [3, 3, 3], [None, 1, 1]]
+
+
+def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monkeypatch):
+    """Force the order of threads in which seed 149 once failed on a busy machine."""
+    sent, training, handled = threading.Event(), threading.Event(), threading.Event()
+    stopped = set()
+
+    def send(connection, message, send=Connection.send):
+        if message[0] is ScriptCommand.STOP:
+            sent.set()
+        send(connection, message)
+
+    def recv(connection, recv=Connection.recv):
+        if connection in stopped:
+            handled.set()
+        message = recv(connection)
+        if message[0] is ScriptCommand.STOP:
+            stopped.add(connection)
+            assert training.wait(HANG_SECONDS)
+        return message
+
+    def start_epoch(loader, iterate=DataLoader.__iter__):
+        if sent.is_set():
+            training.set()
+            assert handled.wait(HANG_SECONDS)
+        return iterate(loader)
+
+    monkeypatch.setattr(Connection, "send", send)
+    monkeypatch.setattr(Connection, "recv", recv)
+    monkeypatch.setattr(DataLoader, "__iter__", start_epoch)
+    check_seed(149)
+    assert handled.is_set()
 
 
 @pytest.mark.parametrize("last_batches", ["step", "carry over"])

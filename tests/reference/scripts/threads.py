@@ -20,6 +20,7 @@ import numpy as np
 import torch
 
 from fedcore.integrations.scripts import loop, main, task
+from fedcore.integrations.scripts.messages import ScriptCommand
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job
@@ -62,7 +63,8 @@ class _ScriptConnection(Connection):
             message = super().recv()
         except (EOFError, OSError):
             raise SystemExit from None
-        set_generators(self._generators)
+        if message[0] is not ScriptCommand.STOP:  # the worker does not wait for this one, so another script may be running
+            set_generators(self._generators)
         return message
 
 
