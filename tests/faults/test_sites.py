@@ -327,10 +327,18 @@ def test_a_sampled_job_asks_for_approval_only_at_its_start_when_continued_and_wh
         study.site(name, "once")
     assert approve_until_the_end() == {("nobody has approved it yet",)}
     study.restart(job.replace("rounds: 3", "rounds: 5"))
-    assert approve_until_the_end() == {more := ("its terms differ from those that were approved: rounds",)}
+    more = ("its terms differ from those that were approved: rounds",)
+    assert approve_until_the_end() == {more}
+    trained = [names[int(one["worker"].removeprefix("worker-"))] for one in study.coordinator.events("update") if one["round"] == 5]
     (tmp_path / "run/versions/000005.json").write_text("{")
     study.restart(job.replace("rounds: 3", "rounds: 6"))
-    assert approve_until_the_end() - {more} == {(*more, "the coordinator says that it has to repeat rounds")}
+    # These return first. Otherwise the other three could repeat the round, and no site would be asked for it twice.
+    until(lambda: all(study.offered(name)["why"].startswith(more) for name in trained))
+    for name in trained:
+        study.fedcore("site", "approve", "study", "--yes", "--state-dir", name)
+    repeat = ("the coordinator says that it has to repeat rounds",)
+    until(lambda: all(study.offered(name)["why"].startswith(repeat) for name in trained))
+    assert approve_until_the_end() - {more, more + repeat} == {repeat}
 
 
 @pytest.mark.smoke
