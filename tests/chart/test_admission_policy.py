@@ -88,7 +88,7 @@ def test_only_pods_of_jobs_and_none_beside_the_authority(release):
 
 def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserver):
     apiserver.kubectl("apply", "--server-side", "--force-conflicts", "--filename=-", stdin=definition_yaml(JOBS))
-    apiserver.kubectl("wait", "--for=condition=Established", "--timeout=180s", "crd/federatedjobs.fedcore.dev")
+    apiserver.wait_for_crds("federatedjobs.fedcore.dev")
     job = preflight_job("default", release.jobs, SETTINGS)
     running = {**job, "spec": {**job["spec"], "suspend": False}}
     renamed = {**job, "metadata": {"name": "other", "namespace": release.jobs}}

@@ -194,9 +194,7 @@ def monitored(apiserver, tmp_path):
     """An API server with the kinds of the Prometheus operator, as it defines them."""
     with run_apiserver(tmp_path / "monitored") as running:
         running.kubectl("apply", "--server-side", "--filename=-", stdin="\n---\n".join(crds()))
-        running.kubectl(
-            "wait", "--for=condition=Established", "--timeout=180s", *(f"crd/{kind.lower()}s.monitoring.coreos.com" for kind in KINDS)
-        )
+        running.wait_for_crds(*(f"{kind.lower()}s.monitoring.coreos.com" for kind in KINDS))
         running.kubectl("create", "namespace", "own")
         yield running
 

@@ -28,7 +28,7 @@ def start_coscheduler(cluster: LocalCluster) -> None:
     """
     crd = SCHEDULER_PLUGINS.files("config/crd/bases")["scheduling.x-k8s.io_podgroups.yaml"]
     cluster.kubectl("apply", "--server-side", "--filename=-", stdin=crd)
-    cluster.kubectl("wait", "--for=condition=Established", "crd/podgroups.scheduling.x-k8s.io", "--timeout=180s")
+    cluster.wait_for_crds("podgroups.scheduling.x-k8s.io")
     profile = {
         "schedulerName": SCHEDULER,
         "plugins": {"multiPoint": {"enabled": [{"name": "Coscheduling"}], "disabled": [{"name": "PrioritySort"}]}},

@@ -56,6 +56,13 @@ class Kubernetes:
         items = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
         self.kubectl("apply", "--server-side", "--validate=strict", f"--namespace={namespace}", "--filename=-", stdin=items)
 
+    def wait_for_crds(self, *names: str) -> None:
+        """Wait until the named CustomResourceDefinitions are established.
+
+        A new CRD has ``conditions: null``, on which ``kubectl wait --for=condition`` fails instead of waiting.
+        """
+        wait_until(f"CRDs {', '.join(names)}", lambda: all(is_established(self.get("crd", name)) for name in names))
+
     @contextmanager
     def namespace(self, *, level: str = "restricted") -> Iterator[str]:
         """A namespace of its own, which enforces a level of pod security; deleted at the end, without waiting for it."""
@@ -81,6 +88,12 @@ class Kubernetes:
         except ClusterError:
             return False
         return True
+
+
+def is_established(crd: Manifest) -> bool:
+    """Whether the API server serves the resource that ``crd`` defines."""
+    conditions = crd["status"].get("conditions") or []
+    return any(condition["type"] == "Established" and condition["status"] == "True" for condition in conditions)
 
 
 def minified(kubeconfig: Path, context: str, kubectl: Path, target: Path) -> Path:

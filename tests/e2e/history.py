@@ -116,7 +116,7 @@ class StatusChecker:
 def checked_statuses(cluster: Kubernetes) -> Iterator[StatusChecker]:
     """Watch the jobs of all namespaces from now on, and check their statuses at the end of the block."""
     checker = StatusChecker()
-    cluster.kubectl("wait", "--for=condition=Established", "crd/federatedjobs.fedcore.dev", "--timeout=180s")
+    cluster.wait_for_crds("federatedjobs.fedcore.dev")
     with _watch(cluster, ALL_JOBS, checker.told):
         yield checker
     checker.check()

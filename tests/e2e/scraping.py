@@ -40,7 +40,7 @@ def monitored(cluster: Kubernetes, operator: Installed, images: tuple[str, str])
         leave_out(str(reason))
     crds = "\n---\n".join(files[f"monitoring.coreos.com_{kind}s.yaml"] for kind in KINDS)
     cluster.kubectl("apply", "--server-side", "--filename=-", stdin=crds)
-    cluster.kubectl("wait", "--for=condition=Established", "--timeout=60s", *(f"crd/{kind}s.monitoring.coreos.com" for kind in KINDS))
+    cluster.wait_for_crds(*(f"{kind}s.monitoring.coreos.com" for kind in KINDS))
     cluster.kubectl("delete", "namespace", MONITORING, "--ignore-not-found", seconds=PATIENCE)  # waits for that of an earlier module
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
     cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": MONITORING, "labels": labels}})

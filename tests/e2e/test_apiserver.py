@@ -51,7 +51,7 @@ def kubectl(apiserver):
     with apiserver.namespace() as namespace:
         kubectl = Kubectl(apiserver, namespace)
         kubectl.done("apply", "-f", "-", given=definition_yaml())
-        kubectl.done("wait", "--for=condition=Established", "crd/federatedjobs.fedcore.dev", "--timeout=180s")
+        apiserver.wait_for_crds("federatedjobs.fedcore.dev")
         yield kubectl
 
 

@@ -45,7 +45,7 @@ def crds(apiserver):
         texts += [files[f"{name}.yaml"] for name in names]
     apiserver.kubectl("apply", "--server-side", "--force-conflicts", "-f", "-", stdin="\n---\n".join(texts))
     names = [yaml.safe_load(text)["metadata"]["name"] for text in texts]
-    apiserver.kubectl("wait", "--for=condition=Established", "--timeout=180s", *(f"crd/{name}" for name in names))
+    apiserver.wait_for_crds(*names)
 
 
 @pytest.fixture

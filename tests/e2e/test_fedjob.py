@@ -25,7 +25,7 @@ NAME = "mnist"
 def namespace(apiserver):
     with apiserver.namespace(level="privileged") as name:
         apiserver.kubectl("apply", "--filename=-", stdin=definition_yaml())
-        apiserver.kubectl("wait", "--for=condition=Established", "crd/federatedjobs.fedcore.dev", "--timeout=180s")
+        apiserver.wait_for_crds("federatedjobs.fedcore.dev")
         yield name
 
 
