@@ -106,6 +106,15 @@ class PooledData(_Record):
         return self.model_copy(update={"at": other.at}) == other
 
 
+class Entry(_Record):
+    """Something that a person has done about a job."""
+
+    action: Action
+    by: str
+    at: float
+    note: str = ""
+
+
 class JobRecord(_Record):
     """A job that is or was offered to the site. All text in ``offer`` is untrusted, and other fields may quote it."""
 
@@ -160,6 +169,8 @@ class JobRecord(_Record):
     """Whether it was reopened after its end, and no worker has started since. Its folder still has the earlier results."""
     contributions: tuple[PooledData, ...] = ()
     """What the site has agreed to. A hub cannot erase that by changing the offer."""
+    audited_entry: Entry | None = None
+    """The last entry of `Decisions.history` that is in the audit log."""
 
     @property
     def contribution(self) -> PooledData | None:
@@ -239,15 +250,6 @@ class Review(_Record):
     def covers(self, job: JobRecord) -> bool:
         """Return whether the job would run what was reviewed."""
         return (self.code_sha256, self.entrypoint, self.parameters) == (job.code_sha256, job.offer.entrypoint, job.offer.parameters)
-
-
-class Entry(_Record):
-    """Something that a person has done about a job."""
-
-    action: Action
-    by: str
-    at: float
-    note: str = ""
 
 
 class Decisions(_Record):

@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from fedcore.sites.gate.audit import AuditEvent
     from fedcore.sites.offers import Offer, SiteState
     from fedcore.sites.policy import Grant, HubAddress, SitePolicy
-    from fedcore.sites.records import JobState
+    from fedcore.sites.records import Entry, JobState
     from fedcore.supervision.supervisor import Event
 
 _AUTOMATIC = "automatic.jsonl"
@@ -166,6 +166,8 @@ class _Job:
     """Whether the coordinator refuses to give any."""
     logged: tuple[str, str] = ("", "")
     """The last state in the audit log, and its reason."""
+    queued_entry: Entry | None = None
+    """The last entry of `Decisions.history` that this process has queued for the audit log."""
     public: str = ""
     """Why the site does not take part, in the words that the organizer may see."""
     withheld: str = ""
@@ -348,6 +350,7 @@ class SiteRunner:
         for job in list(self._jobs.values()):
             if self._store.decisions_version() != self._decisions_seen:  # a long list of offers must not delay a withdrawal
                 self._read_decisions()
+            self._audit_actions(job)
             if job.withdrawn:
                 self._retire(job)
             elif job.record.state != "ended":
@@ -745,6 +748,17 @@ class SiteRunner:
     def _record(self, job: _Job, event: AuditEvent, **more: Any) -> None:
         self._unrecorded.append((event, {"at": audit_time(), "job": job.offer.name, "id": job.id, "hub": job.record.hub.url, **more}))
         self._flush_audit()
+
+    def _audit_actions(self, job: _Job) -> None:
+        """Record what people have done, even if it does not change the job's state or happened while the site was stopped."""
+        if self._policy is None:  # it says where the log is
+            return
+        history, last = self._decisions_on(job).history, job.queued_entry or job.record.audited_entry
+        for entry in history[history.index(last) + 1 :] if last in history else history:
+            self._record(job, "decided", at=audit_time(entry.at), action=entry.action, by=entry.by, note=entry.note)
+            job.queued_entry = entry
+        if job.queued_entry is not None and not self._unrecorded:
+            job.record.audited_entry = job.queued_entry
 
     def _flush_audit(self) -> None:
         """Write the decisions that the audit log still lacks. No worker starts until it has them all."""

@@ -321,6 +321,44 @@ def test_withdrawing_stops_the_workers_and_outlasts_a_restart_and_a_new_offer(si
     assert (site.offer().state, site.offer(regression()).state, site.started) == ("ended", "declined", ["worker-0"])
 
 
+def audited_actions(file):
+    return [(line["action"], line["by"], line["note"]) for line in read_audit(file) if line["event"] == "decided"]
+
+
+def test_a_withdrawal_after_the_end_is_audited(site):
+    site.offer(regression())
+    site.approve()
+    site.end(ENDED)
+    site.offer()
+    site.steward.decline("study", "Privacy Officer", "We are leaving.")
+    assert site.look().state == "ended"
+    expected = [("approved", "Data Steward", ""), ("withdrew", "Privacy Officer", "We are leaving.")]
+    assert audited_actions(site.state_dir / "audit.jsonl") == expected
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_every_action_is_audited_once_despite_restarts_and_an_unwritable_log(site, tmp_path, seed):
+    draw, expected, logs, away = random.Random(seed), [], tmp_path / "logs", tmp_path / "away"
+    logs.mkdir()
+    site.set_policy(**site.rules, audit="logs/audit.jsonl")
+    site.offer(regression())
+    for step in range(40):
+        match draw.choice(["declined", "told", "look", "restart", "move the log"]):
+            case "look":
+                site.look()
+            case "restart":
+                site.restart()
+            case "move the log":
+                logs.rename(away) if logs.exists() else away.rename(logs)
+            case action:
+                (site.steward.tell if action == "told" else site.steward.decline)("study", "Data Steward", str(step))
+                expected.append((action, "Data Steward", str(step)))
+    if away.exists():
+        away.rename(logs)
+    site.look()
+    assert audited_actions(logs / "audit.jsonl") == expected
+
+
 def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
     site.offer(regression())
     site.approve()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 AUDIT = "audit.jsonl"
 SMALL_BYTES = 8192
 """Requests and replies up to this size are recorded whole."""
-_Decision: TypeAlias = Literal["approved", "contested", "declined", "ended", "paused", "refused", "told", "waiting"]
+_Decision: TypeAlias = Literal["approved", "contested", "decided", "declined", "ended", "paused", "refused", "told", "waiting"]
 AuditEvent: TypeAlias = _Decision | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
 
 
@@ -51,9 +51,9 @@ def read_audit(path: Path) -> Iterator[dict[str, Any]]:
                 yield dict(json.loads(line))
 
 
-def audit_time() -> str:
-    """Return the current time as the audit log has it."""
-    return datetime.now(UTC).isoformat(timespec="seconds")
+def audit_time(timestamp: float | None = None) -> str:
+    """Format a Unix timestamp, by default the current time, for the audit log."""
+    return (datetime.now(UTC) if timestamp is None else datetime.fromtimestamp(timestamp, UTC)).isoformat(timespec="seconds")
 
 
 def describe_bytes(body: memoryview | None) -> dict[str, Any]:
