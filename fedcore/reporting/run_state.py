@@ -38,6 +38,7 @@ from fedcore.protocol.events import (
     WorkerRegistered,
 )
 from fedcore.protocol.reasons import EARLY_STOPS, Outcome, Result
+from fedcore.protocol.run_files import worker_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -100,8 +101,6 @@ class RunState:
     """Restarts of workers. The first start after a continuation does not count."""
     coordinator_restarts: int = 0
     """Likewise for the coordinator."""
-    continued_workers: int = 0
-    """Workers that were started again because the run was continued."""
     continued_coordinators: int = 0
     trainers: dict[str, None] = field(default_factory=dict)
     """The workers that train, in the order of their registration."""
@@ -127,7 +126,8 @@ class RunState:
     """The reasons why simulated clients trained in turn."""
     traffic: Traffic = field(default_factory=Traffic)
     _stopped: set[str] = field(default_factory=set)
-    """Workers that have not been started again since the last continuation."""
+    """Workers that have not registered again since the last continuation."""
+    _returned_workers: int = 0
     _is_coordinator_stopped: bool = False
     _skipped_seconds: float = 0.0
     _active_seconds: float = 0.0
@@ -150,6 +150,12 @@ class RunState:
     def evaluators(self) -> int:
         """Number of workers that only evaluate."""
         return 0 if self.started is None else self.started.evaluators or 0
+
+    @property
+    def continued_workers(self) -> int:
+        """Number of worker starts that continued the run, including those that failed before registering."""
+        declared = range(0 if self.size is None else self.size.workers)
+        return self._returned_workers + len(self._stopped.intersection(map(worker_name, declared)))
 
     @property
     def without_results(self) -> set[str]:
@@ -250,7 +256,7 @@ class RunState:
             self._stopped, self._is_coordinator_stopped = set(self.attempts), self.last is not None
         elif isinstance(event, WorkerRegistered):
             self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1) - (event.worker in self._stopped), 0)
-            self.continued_workers += event.worker in self._stopped
+            self._returned_workers += event.worker in self._stopped
             self._stopped.discard(event.worker)
 
     def _keep_time(self, event: Event) -> None:

@@ -154,10 +154,13 @@ def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds
 
 
 @pytest.mark.parametrize("crashes", [0, 2])
-def test_starting_processes_to_continue_a_run_is_not_a_restart(tmp_path, two_rounds, crashes):
+@pytest.mark.parametrize("workers", [1, 2])
+def test_starting_processes_to_continue_a_run_is_not_a_restart(tmp_path, two_rounds, workers, crashes):
+    """Only the first worker registers again. The second either fails before that, or is no longer part of the job."""
+    two_rounds = [two_rounds[0].model_copy(update={"workers": workers}), *two_rounds[1:]]
     write_events(tmp_path / run_files.EVENTS, two_rounds)
     rundir.reopen_run(tmp_path)
     first = next(event for event in two_rounds if event.event == "worker_registered")
     events = [*rundir.read_events(tmp_path / run_files.EVENTS), first.model_copy(update={"resume": 1, "attempt": 9})]
-    summary = summarize(events, run_dir=tmp_path, job="job", worker_restarts=1 + crashes, coordinator_restarts=1 + crashes)
+    summary = summarize(events, run_dir=tmp_path, job="job", worker_restarts=workers + crashes, coordinator_restarts=1 + crashes)
     assert (summary["worker_restarts"], summary["coordinator_restarts"]) == (crashes, crashes)
