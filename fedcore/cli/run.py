@@ -27,7 +27,7 @@ from fedcore.reporting.views.plain_view import SilentView
 from fedcore.reporting.views.selection import make_view
 from fedcore.simulation.job import simulate
 from fedcore.simulation.rejections import describe_rejections, describe_unbatched
-from fedcore.spec.loading import InvalidJobError
+from fedcore.spec.loading import InvalidJobError, Problem
 from fedcore.supervision.fault_injection import problems
 from fedcore.supervision.signals import interruptible
 
@@ -178,10 +178,23 @@ def load_local_job(path: Path, job_dir: Path | None, options: RunOptions, launch
     if options.simulate:
         simulate(draft, usable_cores())
     job = check_draft_and_entrypoint(draft, job_dir, data_directory(), launcher)
+    if job.spec.task.script is not None and (problem := _find_data_problem(job.spec.task.script.args, data_directory())):
+        location = draft.location(("spec", "task", "script", "args"))
+        raise InvalidJobError([Problem(location.source, location.line, "spec.task.script.args", problem)])
     if not job.spec.workers.sites:
         return job
     workers = job.spec.workers.model_copy(update={"sites": ()})  # sites are remote; in a local run, every worker slot is a local process
     return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": workers})})
+
+
+def _find_data_problem(arguments: Sequence[str], data: Path | None) -> str:
+    """Return why ``data`` cannot replace ``{data}`` in a script's arguments, or an empty string."""
+    for argument in arguments:
+        if "{data}" in argument and data is None:
+            return f'"{argument}" needs the path of your data, but FEDCORE_DATA is not set'
+        if "{data}/" in argument and data is not None and data.is_file():
+            return f'"{argument}" needs a folder, but {data} is a file; to pass this file, use "{{data}}" alone'
+    return ""
 
 
 def usable_cores() -> int:

@@ -187,6 +187,17 @@ def test_an_entrypoint_that_cannot_be_imported_is_found_before_anything_starts(r
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("data", "problem"), [("", "FEDCORE_DATA is not set"), ("train.py", "train.py is a file")])
+def test_a_script_without_its_data_is_refused_before_anything_starts(runs, data, problem):
+    (runs.job.parent / "train.py").write_text("import fedcore\nfor _ in fedcore.epochs(1, None): pass\n")
+    runs.environment["FEDCORE_DATA"] = data
+    refused = runs.run("--set", 'spec.task={script: {path: train.py, args: ["{data}/site-{index}.csv"]}}')
+    assert refused.exit_code == 2
+    assert problem in refused.stderr
+    assert not runs.run_dir.exists()
+
+
+@pytest.mark.slow
 def test_an_invalid_job_names_all_its_problems(runs):
     runs.job.write_text(runs.job.read_text().replace("percent: 100", "percent: 150").replace("policy: fixed", "polcy: fixed"))
     refused = runs.run()
