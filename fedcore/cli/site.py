@@ -639,7 +639,8 @@ def check(
 ) -> None:
     """Check whether the site's policy allows a job.
 
-    This is for built-in analyses and installed code. Nothing is sent.
+    This is for built-in analyses and installed code. Nothing is sent. The file is checked as written, without the sites and
+    the default of secure aggregation that a hub adds.
 
     Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
     """

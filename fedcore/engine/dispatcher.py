@@ -462,7 +462,9 @@ class Dispatcher:
             return ending
         if not gone or self.protocol.count_usable(set(range(replicas)) - {worker.index for worker in gone}) >= state.required:
             return None
-        needed = f"{state.required} are required" if replicas - len(gone) < state.required else self.protocol.requirement
+        needed = count(state.required, "is required", "are required")
+        if replicas - len(gone) >= state.required:
+            needed = self.protocol.requirement
         return EndRequest(
             gone[-1].reason,
             f"{len(gone)} of {count(replicas, 'worker has', 'workers have')} failed permanently, but {needed}: {gone[-1].message}",

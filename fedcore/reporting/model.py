@@ -34,7 +34,8 @@ _DETAILS = {
 _LOADING = f"""\
 from safetensors.torch import load_file     # or safetensors.numpy, for arrays
 weights = load_file("{MODEL}")    # it is beside this report
-model.load_state_dict(weights)"""
+model.load_state_dict(weights)
+model.eval()"""
 
 
 @dataclass(frozen=True, slots=True)

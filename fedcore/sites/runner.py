@@ -91,7 +91,7 @@ _FAILED = (
     "hold. Before you approve it again, ask your administrator to look up the causes in the audit log"
 )
 _REASONS_FOR_HUB = {
-    "refused": "the policy of the site does not allow it",
+    "refused": "the site's policy does not allow it",
     "waiting": "it is waiting for approval at the site",
     "declined": "the site has declined it",
 }

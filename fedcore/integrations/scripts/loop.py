@@ -39,7 +39,7 @@ ROUNDING = 1e-6
 """Tolerance for sums of fractions of epochs."""
 _REPORT_SECONDS = 0.1
 _MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # other C libraries have none
-_SCHEDULE_ADVICE = "make it as long as the job, for example with {epochs} in task.script.args"
+_SCHEDULE_ADVICE = "lengthen it in the script, or start a new run with {epochs} in task.script.args"
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ def epochs(
 ) -> Iterator[int]:
     """Iterate over the epochs of a training script. If the script runs alone, this is ``range(count)``.
 
-    In a job, the job decides how many epochs there are, and each of them is whole. Between rounds, the model is sent and the global
+    In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the model is sent and the global
     model is loaded in its place. After the loop, it holds the final global model. See docs/guides/scripts.md.
 
     Parameters
@@ -103,7 +103,7 @@ def epochs(
     ------
     TaskSetupError
         In a job: an argument is of another kind, the script has a second such loop, the job has more epochs than ``count`` although
-        the learning rate follows a schedule, or the loop trains or evaluates other objects than it has passed.
+        the learning rate follows a schedule, or the loop trains or evaluates objects other than those passed.
 
     Examples
     --------
@@ -144,7 +144,7 @@ def epochs(
 def _check_schedule(job: ScriptJob, count: int) -> None:
     if job.epochs is not None and job.epochs > count + ROUNDING:
         raise TaskRefusedError(
-            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule is made for {count}; {_SCHEDULE_ADVICE}"
+            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule covers only {count}; {_SCHEDULE_ADVICE}"
         )
 
 

@@ -316,6 +316,6 @@ def _substitute(argument: str, context: Context) -> str:
     for name, value in values.items():
         if name in argument and value is None:
             why = "set FEDCORE_DATA, or the dataset's path in the site's policy" if name == "{data}" else "a relay does not pass it on"
-            raise TaskSetupError(f"task.script.args has {name}, which this worker does not know: {why}")
+            raise TaskSetupError(f"task.script.args uses {name}, but this worker has no value for it: {why}")
         argument = argument.replace(name, str(value))
     return argument

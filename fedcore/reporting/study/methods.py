@@ -78,7 +78,7 @@ def _regression(job: StudyJob) -> Iterator[str]:
         events = f", with {count(int(fit['events']), 'event')}" if "events" in fit else ""
         model = f"A {_REGRESSIONS.get(fit['model'], fit['model'])} regression, {one_line(parameters['formula'])},"
         yield f"{model} was fitted to {count(int(fit['rows']), 'record')} from {_holders(job)}{events}."
-        yield "Each of them contributed its log-likelihood and derivatives, whose sums give the same fit as the pooled records."
+        yield "Each participant contributed its log-likelihood and derivatives, whose sums give the same fit as the pooled records."
         if "stratified by" in fit:
             yield f"The model was stratified by {fit['stratified by']}, with {fit['ties']}'s method for ties."
         yield f"Records with missing values were excluded (n = {fit['rows with missing values, dropped']})."
@@ -166,6 +166,8 @@ def _performance(job: StudyJob) -> Iterator[str]:
     if job.tests:
         yield f"It was tested on {count(latest.test_samples or 0, 'sample')} from {_join(job.tests)}."
         yield describe_test_data(job)
+    if job.spec.workers.sites and (latest.samples or job.tests):
+        yield "Sites may have rounded the numbers of samples that they reported."
     if alone := {one.trained_on for one in job.history.sites if one.trained_on}:
         yield f"For {_join(alone)}, it was compared with a model trained there alone."
     evaluations = job.tests.values() if job.kind == "evaluation" else [latest]

@@ -42,7 +42,7 @@ REFUSED = {
     "a new model": ("", "if epoch == 1: model = copy.deepcopy(model); optimizer = SGD(model.parameters(), 0.1)", "a different model from"),
     "a head beside the model": ("optimizer.add_param_group({'params': nn.Linear(2, 2).parameters()})", "pass", "would never be sent"),
     "a scheduler that is not passed": ("scheduler = lr_scheduler.StepLR(optimizer, 1)", "pass", "pass that to fedcore.epochs"),
-    "a rate set by hand for fewer epochs": ("count = 2", BY_HAND, "schedule is made for 2"),
+    "a rate set by hand for fewer epochs": ("count = 2", BY_HAND, "schedule covers only 2"),
     "evaluating a moving average": ("evaluated = copy.deepcopy(model); others = [evaluated]", "pass", "instead of the global model"),
     "samples of each batch": ("", "for batch in x.T: fedcore.log(samples=len(batch))", "not of a batch"),
     "pruning": ("", "prune.l1_unstructured(model, 'weight', 0.5)", "added or removed tensors of the model: weight, weight_mask"),

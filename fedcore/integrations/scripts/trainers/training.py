@@ -113,6 +113,6 @@ class Training(Loop):
         if self._schedule is not None and 0 <= self._schedule[1] < epochs - ROUNDING:
             option, length = self._schedule
             raise error(
-                f"the job has {count(epochs, 'epoch')}, but the learning rate schedule is made for {length:g}; "
+                f"the job has {count(epochs, 'epoch')}, but the learning rate schedule covers only {length:g}; "
                 f"set {option} to {math.ceil(epochs - ROUNDING)} and make the schedule as long, or reduce spec.rounds"
             )
