@@ -255,9 +255,11 @@ class RunState:
         if isinstance(event, RunContinued):
             self._stopped, self._is_coordinator_stopped = set(self.attempts), self.last is not None
         elif isinstance(event, WorkerRegistered):
-            self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1) - (event.worker in self._stopped), 0)
-            self._returned_workers += event.worker in self._stopped
-            self._stopped.discard(event.worker)
+            if event.worker in self._stopped:  # on a cluster, a continuation skips attempt numbers
+                self._returned_workers += 1
+                self._stopped.remove(event.worker)
+            else:
+                self.worker_restarts += max(event.attempt - self.attempts.get(event.worker, 1), 0)
 
     def _keep_time(self, event: Event) -> None:
         jump = event.seconds if isinstance(event, ClockJumped) else 0.0

@@ -153,6 +153,17 @@ def test_continuing_a_run_keeps_the_bytes_of_its_last_round(tmp_path, two_rounds
     assert read(tmp_path)[0] == ROUNDS_CSV
 
 
+def test_attempts_that_a_continuation_skips_are_not_restarts(tmp_path, two_rounds):
+    """The operator continues all workers with one attempt number, above the highest that any of them has had."""
+    write_events(tmp_path / run_files.EVENTS, two_rounds)
+    rundir.reopen_run(tmp_path)
+    workers = {event.worker: event for event in two_rounds if event.event == "worker_registered"}
+    events = list(rundir.read_events(tmp_path / run_files.EVENTS))
+    for attempt, restarts in (3, 1), (4, 3):
+        events += [event.model_copy(update={"resume": 1, "attempt": attempt}) for event in workers.values()]
+        assert summarize(events, run_dir=tmp_path)["worker_restarts"] == restarts
+
+
 @pytest.mark.parametrize("crashes", [0, 2])
 @pytest.mark.parametrize("workers", [1, 2])
 def test_starting_processes_to_continue_a_run_is_not_a_restart(tmp_path, two_rounds, workers, crashes):
