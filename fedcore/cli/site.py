@@ -544,7 +544,7 @@ def tell(
         if not (text or yes):
             typer.confirm("This may quote the data. Send it to the organizer?", abort=True)
         steward.tell(chosen.id, _name(by), message)
-    print("it will be sent with the site's next report")
+    print("saved; the site sends only your latest message, and only while the hub still offers the job")
 
 
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site receipt study[/bold]")

@@ -78,7 +78,7 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
         "Data used" if has_run else "Data asked for": [f"The dataset “{_names(sorted(used.datasets))}”. {columns}"] if plain else [],
         "What left": [
             *(_describe_traffic(traffic, plain) if has_run else ["No answers: the job has not run at this site."]),
-            *([f"{count(len(notes), 'message')} to the organizer. The latest: “{_short(notes[-1].note, 100)}”"] if notes else []),
+            *([f"At most {count(len(notes), 'message')} to the organizer. The latest: “{_short(notes[-1].note, 100)}”"] if notes else []),
             *(["A notice to the organizer that names what your site does not share."] if traffic.has_named_withheld else []),
         ],
         "Masked together with": _describe_sums(traffic, offers, site.site),

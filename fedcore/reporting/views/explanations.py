@@ -58,7 +58,7 @@ ENDS = {
     "NonRetryableExit": Explanation(
         "a process that the job needs failed with an error that a restart cannot fix, for example a task that cannot be imported or an "
         "invalid parameter",
-        "correct task.entrypoint, task.parameters or the image; " + WORKER_LOGS + "; " + _AGAIN + " (a change of task needs a new job)",
+        "correct task.entrypoint or task.parameters and start a new job, or correct the code or image, " + _AGAIN + "; " + WORKER_LOGS,
     ),
     "TaskFailed": Explanation(
         "the task failed in the same way on so many workers that no round could reach the quorum, or lacks the metric for early stopping",
