@@ -751,7 +751,7 @@ class SiteRunner:
 
     def _audit_actions(self, job: _Job) -> None:
         """Record what people have done, even if it does not change the job's state or happened while the site was stopped."""
-        if self._policy is None:  # it says where the log is
+        if self._policy is None:  # the path of the audit log comes from the policy
             return
         history, last = self._decisions_on(job).history, job.queued_entry or job.record.audited_entry
         for entry in history[history.index(last) + 1 :] if last in history else history:

@@ -78,7 +78,7 @@ def _regression(job: StudyJob) -> Iterator[str]:
         events = f", with {count(int(fit['events']), 'event')}" if "events" in fit else ""
         model = f"A {_REGRESSIONS.get(fit['model'], fit['model'])} regression, {one_line(parameters['formula'])},"
         yield f"{model} was fitted to {count(int(fit['rows']), 'record')} from {_holders(job)}{events}."
-        yield "Each participant contributed its log-likelihood and derivatives, whose sums give the same fit as the pooled records."
+        yield "Each data holder contributed its log-likelihood and derivatives, whose sums give the same fit as the pooled records."
         if "stratified by" in fit:
             yield f"The model was stratified by {fit['stratified by']}, with {fit['ties']}'s method for ties."
         yield f"Records with missing values were excluded (n = {fit['rows with missing values, dropped']})."
