@@ -647,7 +647,7 @@ def check(
     from fedcore.sites.decision import SiteDecision, admit, decide
     from fedcore.sites.job_code import JobCode
     from fedcore.sites.offers import Offer
-    from fedcore.sites.policy import read_policy
+    from fedcore.sites.policy import HubAddress, read_policy
     from fedcore.sites.records import Decisions, JobRecord, SiteStore
     from fedcore.sites.terms import describe_terms
     from fedcore.spec.loading import InvalidJobError, load_job
@@ -660,7 +660,9 @@ def check(
             raise ValueError(str(error)) from None
         own = _find_site(loaded.spec, site)
     offer = Offer.of(loaded.spec, own, uid="0", name=loaded.name, coordinator_key="")
-    record = JobRecord.model_construct(id="", hub=None, offer=offer)  # type: ignore[arg-type]  # no hub has offered it
+    # No hub has offered the job, so assume the one that its rule is for.
+    hub = HubAddress.model_construct(url=rules.rule_for(offer).hub or "", key="")
+    record = JobRecord(id="", hub=hub, offer=offer)
     with _reporting():
         JobCode(SiteStore(_STATE)).identify(record, rules)
     try:

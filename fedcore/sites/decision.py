@@ -76,7 +76,10 @@ def admit(policy: SitePolicy, job: JobRecord) -> Grant:
 
 def is_automatic(grant: Grant, job: JobRecord) -> bool:
     """Return whether a rule approves the job without a person. Code from a hub always needs one."""
-    return grant.rule.approval == "none" and job.source != "hub"
+    rule = grant.rule
+    if rule.hub is not None and rule.hub != job.hub.url:
+        return False
+    return rule.approval == "none" and job.source != "hub"
 
 
 def decide(grant: Grant, job: JobRecord, decisions: Decisions, *, started: float = 0.0, repeated: bool = False) -> SiteDecision:

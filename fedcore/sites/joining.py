@@ -50,6 +50,7 @@ def join_federation(invitation: Invitation, name: str, file: Path, reviewers: Se
             raise ValueError(
                 f"{file} has a different key, address or certificate for {earlier[0]}; verify the invitation by phone, then pass --replace"
             )
+        _keep_automatic_approvals(policy, hub["url"], earlier)
         policy["hubs"] = [one for url, one in hubs.items() if url not in {*earlier, hub["url"]}] + [hub]
         if reviewers:
             policy["codeReviewers"] = _tidy(reviewers)
@@ -60,6 +61,19 @@ def join_federation(invitation: Invitation, name: str, file: Path, reviewers: Se
             write_atomically(folder / authority, invitation.certificate_authority)
         write_atomically(folder / f"{name}.reply", reply.text())
     return reply
+
+
+def _keep_automatic_approvals(policy: dict[str, Any], address: str, replaced: Sequence[str]) -> None:
+    """Tie each automatic approval to the hub that it was written for, before the hub at ``address`` is added or replaces others."""
+    addresses = [hub["url"] for hub in policy.get("hubs", ())]
+    is_new_hub = not replaced and address not in addresses
+    for rule in policy.get("jobs", ()):
+        if rule.get("hub") in replaced:
+            rule["hub"] = address
+        elif is_new_hub and rule.get("approval") == "none" and rule.get("hub") is None:
+            if not addresses:
+                raise ValueError(f"the rule for {rule['name']} has approval: none, but does not say for which hub; set its field hub")
+            rule["hub"] = addresses[0]  # such a rule is valid only with a single hub
 
 
 def set_reviewers(file: Path, reviewers: Sequence[str]) -> None:

@@ -198,6 +198,8 @@ class JobRule(Model):
     """Name of the job; ``*`` matches any characters."""
     approval: Literal["none", "once", "each"] = "once"
     """When a job needs manual approval: never, once, or again after each start of ``fedcore site run``."""
+    hub: Annotated[str, AfterValidator(check_url)] | None = None
+    """With ``approval: none``: the address of the only hub whose jobs are approved automatically. Required if the site has several."""
     entrypoint: str = ""
     """Function that creates the task, as ``module:function``. If unset, jobs may have parameters and methods that are not listed."""
     code_sha256: str | None = Field(None, pattern="^[0-9a-f]{64}$")
@@ -244,6 +246,8 @@ class JobRule(Model):
     def _is_specific(self) -> Self:
         if self.approval == "none" and not self.entrypoint:
             raise ValueError("approval: none needs an entrypoint")
+        if self.hub is not None and self.approval != "none":
+            raise ValueError("hub needs approval: none; the rule's other fields apply to every hub")
         if self.entrypoint and "limits" not in self.model_fields_set:
             raise ValueError("a rule with an entrypoint needs limits")
         return self
@@ -459,6 +463,16 @@ class SitePolicy(Model):
                 raise ValueError(f"the rule for {rule.name} names the dataset {rule.dataset}, which is not under datasets")
             if rule.dataset is None and rule.approval == "none" and len(self.datasets) > 1:
                 raise ValueError(f"the rule for {rule.name} has approval: none, so it must name its dataset")
+        return self
+
+    @model_validator(mode="after")
+    def _automatic_approvals_have_a_hub(self) -> Self:
+        addresses = {hub.url for hub in self.hubs}
+        for rule in self.jobs:
+            if rule.hub is None and rule.approval == "none" and len(self.hubs) > 1:
+                raise ValueError(f"the rule for {rule.name} has approval: none, so it must name its hub")
+            if rule.hub is not None and addresses and rule.hub not in addresses:
+                raise ValueError(f"the rule for {rule.name} names the hub {rule.hub}, which is not under hubs")
         return self
 
     def admit_offer(self, rule: JobRule, offer: Offer) -> Grant:

@@ -20,7 +20,9 @@ from fedcore.sites.policy import Reveal, read_policy
 from fedcore.supervision.supervisor import Exited
 from fedcore.tables.statistics.releases import ReleaseLog
 from fedcore.tasks.task import Context, DatasetRules
+from tests.sites.conftest import HUB
 
+OTHER_HUB = {"url": "https://other.example.org", "key": "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo="}
 BASE = Offer(uid="u", name="study", coordinator_key="k", indexes=(0,), entrypoint="a:b", rounds=3, epochs=1, algorithm="x")
 REVIEWER = "Head of Research IT"
 ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed")
@@ -451,9 +453,18 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
 # -- a dishonest hub ----------------------------------------------------------------------------------------------------------------------
 
 
-def approve_automatically(site, name):
+def approve_automatically(site, name, **more):
     rule = {"name": name, "approval": "none", "entrypoint": regression().entrypoint, "parameters": {"model": "any", "formula": "any"}}
-    site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}}])
+    site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}} | more])
+
+
+@pytest.mark.parametrize(("named", "state"), [(HUB.url, "approved"), (OTHER_HUB["url"], "waiting"), (None, "refused")])
+def test_with_several_hubs_a_rule_approves_only_the_jobs_of_the_hub_that_it_names(site, named, state):
+    site.rules["hubs"] = [{"url": HUB.url, "key": HUB.key}, OTHER_HUB]
+    approve_automatically(site, "*", hub=named)
+    assert site.offer(regression()).state == state
+    assert bool(site.started) == (state == "approved")
+    assert site.offer(regression(rounds=10)).state == "refused", "the rule's limits apply to every hub"
 
 
 @pytest.mark.parametrize("seed", range(12))

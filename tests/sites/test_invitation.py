@@ -20,6 +20,7 @@ from fedcore.version import build_version
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")
 JOIN = ("site", "join", "../federation.invitation")
 ADMIT = ("hub", "admit")
+AUTOMATIC_RULE = "jobs: [{name: monthly, approval: none, entrypoint: 'task:task', limits: {epochs: 1, rounds: 9}}]\n"
 OTHER_KEY = Challenger("a key for this test, and for no other").public
 
 
@@ -108,6 +109,21 @@ def test_joining_and_admitting_again_change_nothing(replies):
     assert files() == before
     assert "already contains a hub" in refused(*INIT)
     assert "is not from other" in refused(*INIT, "--hub-dir", "other")
+
+
+def test_an_automatic_approval_stays_with_its_hub(replies):
+    policy = Path("a/site.yaml")
+    policy.write_text(policy.read_text() + AUTOMATIC_RULE)
+    fedcore("hub", "init", "--address", "https://other.example.org", "--sites", "a", folder="other")
+    fedcore("site", "join", "../other/federation.invitation", "a", folder="a")
+    assert [rule.hub for rule in read_policy(policy).jobs] == ["https://fl.example.org:8470"]
+
+    edit("federation.invitation", address="https://moved.example.org")
+    fedcore(*JOIN, "a", "--replace", folder="a")
+    assert [rule.hub for rule in read_policy(policy).jobs] == ["https://moved.example.org"]
+
+    policy.write_text(AUTOMATIC_RULE)
+    assert "does not say for which hub" in refused(*JOIN, "a", folder="a")
 
 
 def test_sites_are_added_and_removed(replies):
