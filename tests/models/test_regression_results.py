@@ -94,12 +94,34 @@ def test_a_cox_model_says_that_it_is_stratified():
     assert all(b"site and sex" in content for content in run.files.values())
 
 
-@pytest.mark.parametrize(("width", "time"), [("1", 10), ("7", 14)])
-def test_curves_show_the_numbers_at_risk_at_the_ends_of_bins(width, time):
-    run = fit(model="kaplan-meier", formula="Surv(days, sick) ~ 1", binWidth=width, maxTime="50")
-    places = [(text.get("x"), text.text) for text in ET.fromstring(run.files["survival_curves.svg"]) if text.text]
-    x = next(x for x, text in places if text == str(time))
-    assert (x, str((ROWS["days"] > time - int(width)).sum())) in places
+def read_numbers_at_risk(svg):
+    """Return the times on the axis of a survival plot, and for each group the numbers below them."""
+    lines = {}
+    for text in ET.fromstring(svg):
+        if text.get("text-anchor") == "middle":
+            lines.setdefault(text.get("y"), []).append(text.text)
+    _axis_label, times, *groups = lines.values()
+    return [float(time) for time in times], [[int(number) for number in group] for group in groups]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_numbers_at_risk_count_those_who_are_followed_at_least_until_that_time(seed):
+    random = np.random.default_rng(seed)
+    # Whole or tenth days give many ties, at 0 and at the ends of bins too. Follow-up ends before or after maxTime.
+    ticks_per_day = random.choice([1, 10])
+    days = random.integers(0, random.choice([25, 60]), 200) / ticks_per_day
+    table = pl.DataFrame({"days": days, "died": random.integers(0, 2, 200), "arm": random.choice(["a", "b"], 200), "site": [0, 1] * 100})
+    width = random.choice([1, 3, 5, 7]) / ticks_per_day
+    run = fit(table, model="kaplan-meier", formula="Surv(days, died) ~ arm", binWidth=str(width), maxTime=str(40 / ticks_per_day))
+
+    def count_followed(arm, times):
+        return [sum(day >= time for day in table.filter(arm=arm)["days"]) for time in times]
+
+    times, shown = read_numbers_at_risk(run.files["survival_curves.svg"])
+    assert len(times) > 2
+    assert shown == [count_followed("a", times), count_followed("b", times)]
+    curve = read(run, "survival").filter(group="arm[b]")
+    assert curve["at_risk_at_end"].to_list() == count_followed("b", curve["time"])
 
 
 def test_overdispersion_causes_a_warning_unless_the_errors_are_robust():

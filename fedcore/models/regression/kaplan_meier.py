@@ -32,8 +32,9 @@ class KaplanMeier(PooledAnalysis):
     part = "curves"
 
     def ask(self, state: Any) -> tuple[str, Weights, Weights]:
-        """Ask for the counts, as int64 of shape (2, groups, bins)."""
-        return "survival_counts", {}, {"counts": np.zeros((2, len(self._groups(state)), len(self.settings.times)), np.int64)}
+        """Ask for ``counts``, as int64 of shape (2, groups, bins), and ``at_risk_at_end``, as int64 of shape (groups, bins)."""
+        shape = (len(self._groups(state)), len(self.settings.times))
+        return "survival_counts", {}, {"counts": np.zeros((2, *shape), np.int64), "at_risk_at_end": np.zeros(shape, np.int64)}
 
     def advance(self, state: Any, replies: Replies) -> Done:
         """Write the curves and the test."""
@@ -47,14 +48,23 @@ class KaplanMeier(PooledAnalysis):
         is_inside = (survival > 0) & (survival < 1)
         spread = np.exp(ndtri((1 + self.confidence) / 2) * np.sqrt(variance) / -np.log(np.where(is_inside, survival, 0.5)))
         low, high = survival**spread, survival ** (1 / spread)
+        columns = {
+            "at_risk": at_risk,
+            "events": events,
+            "censored": censored,
+            "survival": survival,
+            "ci_low": low,
+            "ci_high": high,
+            "at_risk_at_end": replies["at_risk_at_end"],
+        }
         curves = {
             group: [
-                [times[bin_].item(), *(values[index, bin_].item() for values in (at_risk, events, censored, survival, low, high))]
+                [times[bin_].item(), *(values[index, bin_].item() for values in columns.values())]
                 for bin_ in np.flatnonzero(at_risk[index])
             ]
             for index, group in enumerate(groups)
         }
-        head = ("group", "time", "at_risk", "events", "censored", "survival", "ci_low", "ci_high")
+        head = ("group", "time", *columns)
         files["survival.csv"] = as_csv(head, ([group, *row] for group, rows in curves.items() for row in rows))
         # The interval of a survival of 0 is undefined, so it cannot bound the median.
         bands = (survival, np.where(survival > 0, low, np.nan), np.where(survival > 0, high, np.nan))
@@ -64,7 +74,7 @@ class KaplanMeier(PooledAnalysis):
         if test := _log_rank(at_risk.astype(float), events.astype(float)):
             files["log_rank_test.csv"] = as_csv(("chi_squared", "degrees_of_freedom", "p_value"), [test])
         assert self.formula.time is not None
-        points = {group: [(row[0], *row[-3:], row[1]) for row in rows] for group, rows in curves.items()}
+        points = {group: [(row[0], *row[-4:]) for row in rows] for group, rows in curves.items()}
         files["survival_curves.svg"] = survival_plot(f"Survival ({100 * self.confidence:g}% CI)", self.formula.time.name, points)
         message = f"survival curves of {totals['rows']} rows with {count(int(events.sum()), 'event')} at {count(totals['sites'], 'site')}"
         message += f"; {totals['dropped']} with missing values dropped"

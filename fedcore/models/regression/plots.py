@@ -49,7 +49,7 @@ def forest_plot(title: str, names: Sequence[str], estimates: Sequence[Sequence[f
 def survival_plot(title: str, time_name: str, curves: Mapping[str, Sequence[Sequence[float]]]) -> str:
     """Draw step functions with confidence bands, above the numbers at risk.
 
-    Each point of a curve has a time, the survival, its lower and upper limit, and the number at risk.
+    Each point of a curve has a time, the survival, its lower and upper limit, and the number at risk at that very time.
     """
     left, right, top, bottom = 44, _WIDTH - 30, 40, 280
     times = [point[0] for point in max(curves.values(), key=len)]

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 MODELS = ("linear", "logistic", "poisson", "cox", "kaplan-meier")
 _MAX_BINS = 5000
 _SURVIVAL_COUNTS = (
-    "survival curves reveal the number of events in each time bin, which may be 1. No threshold applies, and secure aggregation hides "
-    "only the site, not the record"
+    "survival curves reveal the number of events in each time bin and of people at risk at its end, which may be 1. No threshold "
+    "applies, and secure aggregation hides only the site, not the record"
 )
 _EXAMPLES = {False: "a formula such as outcome ~ age + sex", True: "a formula such as Surv(time, event) ~ sex"}
 

@@ -145,7 +145,11 @@ class RegressionTask:
 
     @client_method
     def survival_counts(self, weights: Weights, work: Work) -> Weights:
-        """Return the ``counts`` of censored rows and of events, as int64 of shape (2, groups, bins). They may be as small as 1."""
+        """Count the rows of each group in each time bin. The counts may be as small as 1.
+
+        ``counts`` has the censored rows and the events, as int64 of shape (2, groups, bins). ``at_risk_at_end`` has the rows whose time
+        is at least the end of the bin, as int64 of shape (groups, bins).
+        """
         del weights
         rows, levels, times = self._complete("curves"), work.config.get("levels"), self._settings.times
         groups = rows.codes(levels)
@@ -154,8 +158,16 @@ class RegressionTask:
         counts = np.zeros((2, len(levels[0]) if levels else 1, len(times)), np.int64)
         ends = np.array(times) * (1 + TIME_TOLERANCE)
         died = (rows.outcome == 1) & (rows.time <= ends[-1])
-        np.add.at(counts, (died.astype(int), groups[0] if groups else np.zeros(rows.count, int), np.searchsorted(ends[:-1], rows.time)), 1)
-        return self._reply(rows, counts=counts)
+        group = groups[0] if groups else np.zeros(rows.count, int)
+        np.add.at(counts, (died.astype(int), group, np.searchsorted(ends[:-1], rows.time)), 1)
+
+        # The counts do not show who leaves exactly at the end of a bin, or who is followed beyond the last one.
+        at_risk_at_end = np.zeros_like(counts[0])
+        for index in range(len(at_risk_at_end)):
+            follow_up = np.sort(rows.time[group == index])
+            left_earlier = np.searchsorted(follow_up, np.array(times) * (1 - TIME_TOLERANCE))
+            at_risk_at_end[index] = len(follow_up) - left_earlier
+        return self._reply(rows, counts=counts, at_risk_at_end=at_risk_at_end)
 
     def _check_person(self, rows: CompleteRows | None, *, has_policy: bool) -> None:
         person = self._limits.person
