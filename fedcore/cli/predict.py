@@ -32,7 +32,7 @@ def predict(run: str, table: Path, output: Path | None, *, best: bool, keep: Seq
     try:
         model = load_model(_locate(run, best=best))
         apply = partial(model.predict, unknown_categories=cast("Treatment", unknown), absent_columns=cast("Treatment", absent))
-        write_predictions(apply, table, output, keep, model.describe_gaps)
+        write_predictions(apply, model.columns, table, output, keep, model.describe_gaps)
     except _REFUSALS as error:
         return _refuse(error)
     for line in model.summary, *(f"{name} is {meaning}" for name, meaning in model.outputs.items()):

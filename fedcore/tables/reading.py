@@ -10,7 +10,7 @@ from fedcore.tables.table_format import find_format_file, read_format
 from fedcore.tasks.errors import InvalidParameterError, TableError, TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     import polars as pl
 
@@ -105,22 +105,58 @@ def read_table(path: Path | str, *, usecols: Collection[str] | None = None, floa
     >>> read_table("stays.csv", separator=";").rows()
     [(61, 'north'), (None, 'south')]
     """
+    tables = _read_files(Path(path), lambda file: _read_file(file, read_format(file, settings), usecols, float32))
+    return _concatenate(tables)
+
+
+def read_cells(path: Path) -> pl.DataFrame:
+    """Read the same rows and columns as `read_table`, but interpret nothing, so that identifiers such as 3.10, 007 and NA stay intact.
+
+    The columns of a CSV file are String, and only empty cells are null. Those of a Parquet file keep their types, unless the files of a
+    folder disagree. Raises like `read_table`.
+    """
+    tables = _read_files(path, _read_file_cells)
+    _check_same_columns(tables)
+
+    import polars as pl
+
+    columns = []
+    for name in next(iter(tables.values())).columns:
+        parts = [table[name] for table in tables.values()]
+        if len({part.dtype for part in parts}) > 1:
+            parts = [part.cast(pl.String) for part in parts]
+        columns.append(pl.concat(parts))
+    return pl.DataFrame(columns)
+
+
+def _read_files(path: Path, read: Callable[[Path], pl.DataFrame]) -> dict[Path, pl.DataFrame]:
+    """Apply ``read`` to a file, or to each table in a folder."""
     try:
         import polars as pl
     except ImportError as error:
         raise ImportError(f"reading tables needs polars; {install_hint('tables')}") from error
 
-    path = Path(path)
     files = sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"}) if path.is_dir() else [path]
     if not files:
         raise TableError("the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file")
     tables = {}
     for file in files:
         try:
-            tables[file] = _read_file(file, read_format(file, settings), usecols, float32)
+            tables[file] = read(file)
         except (OSError, pl.exceptions.PolarsError) as error:
             raise TableError("the table cannot be read", f"cannot read {file}: {str(error).splitlines()[0]}") from error
-    return _concatenate(tables)
+    return tables
+
+
+def _read_file_cells(file: Path) -> pl.DataFrame:
+    import polars as pl
+
+    from fedcore.tables.delimited import read_delimited
+
+    if file.suffix.lower() == ".parquet":
+        return pl.read_parquet(file, glob=False)
+    cells, _separator = read_delimited(file, read_format(file, {}))
+    return cells.select(pl.all().replace("", None))
 
 
 def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | None, float32: Collection[str]) -> pl.DataFrame:
@@ -144,18 +180,23 @@ def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | Non
     return convert_columns(file, names, read_column, declared, None, usecols=usecols, float32=float32)
 
 
+def _check_same_columns(tables: dict[Path, pl.DataFrame]) -> None:
+    (first, head), *others = tables.items()
+    for file, table in others:
+        if set(table.columns) != set(head.columns):
+            problem = "have different columns; use the path of one file"
+            raise TableError(f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}")
+
+
 def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
     import polars as pl
 
     from fedcore.tables.categories import as_float64
 
-    (first, head), *others = tables.items()
-    if not others:
+    first, head = next(iter(tables.items()))
+    if len(tables) == 1:
         return head
-    for file, table in others:
-        if set(table.columns) != set(head.columns):
-            problem = "have different columns; use the path of one file"
-            raise TableError(f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}")
+    _check_same_columns(tables)
     columns = []
     for name in head.columns:
         parts = [table[name] for table in tables.values()]

@@ -59,7 +59,8 @@ def test_predictions_depend_neither_on_how_a_table_is_stored_nor_on_its_other_ro
 def test_a_validation_reports_the_loss_of_the_predictions(files, name):
     path, variant = train(name, files), name.split("-")[1]
     target = (TARGETS | {"linear": "score", "logistic": "ill"})[variant]
-    rows = pl.read_csv(fedcore("predict", path, files[1], "--keep", target).encode()).drop_nulls()
+    predictions = pl.read_csv(fedcore("predict", path, files[1]).encode()).drop("row")
+    rows = predictions.with_columns(draw_table(1)[target]).drop_nulls()
     expected = (mean_squared_error if target == "score" else log_loss)(rows[target], rows.drop(target))
     evaluated = create_task(name, files[1], replicas=0).evaluate(load_file(path))
     assert (evaluated.samples, evaluated.metrics["loss"]) == (len(rows), pytest.approx(expected, rel=1e-6))
@@ -84,14 +85,11 @@ def test_a_table_that_does_not_fit_is_refused_unless_a_treatment_is_chosen(files
     assert "would change the table" in predict(table, "-o", tmp_path / "new.csv", code=2)
 
 
-@pytest.mark.parametrize("name", ["regression-cox", "boosting-multiclass"])
-def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(files, name, tmp_path, monkeypatch):
-    path, folder, output = train(name, files), tmp_path / "model", tmp_path / "out.parquet"
-    fedcore("export", path, "-o", folder)
-    assert "not an empty folder" in fedcore("export", path, "-o", folder, code=2)
-    with monkeypatch.context() as patch:
+def run_exported(folder, *words):
+    """Run an exported predict.py in this process, where it cannot import FedCore."""
+    with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
-        patch.setattr(sys, "argv", ["predict.py", str(files[1]), "-o", str(output)])
+        patch.setattr(sys, "argv", ["predict.py", *map(str, words)])
         for module in [module for module in sys.modules if module.split(".")[0] == "fedcore"]:
             patch.setitem(sys.modules, module, None)
         try:
@@ -99,6 +97,51 @@ def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(f
         finally:
             for module in [module for module in sys.modules if module.split(".")[0] == "preprocessing"]:
                 del sys.modules[module]
+
+
+@pytest.mark.parametrize(
+    "identifiers",
+    [
+        ["3.1", "3.10", "3.100"],
+        ["1e3", "1000", "+1000"],
+        ["007", "7", "A7"],
+        ["NA", "-9", "null"],
+        ["TRUE", "true", "False"],
+        ["2020/01/02", "2020-01-02", "2020-01-03"],
+    ],
+    ids=lambda identifiers: identifiers[0],
+)
+def test_kept_columns_are_copied_as_they_are_written(files, identifiers, tmp_path):
+    path = train("regression-logistic", files)
+    table = draw_table(0).tail(3).with_columns(id=pl.Series(identifiers), age=pl.Series(["61.50", "70", "-9"]))
+    table.write_csv(tmp_path / "new.csv")
+    (tmp_path / "new.format.yaml").write_text("missing: [-9]")
+    options = [tmp_path / "new.csv", "--keep", "id", "--keep", "age", "-o"]
+    fedcore("predict", path, *options, tmp_path / "own.csv")
+    fedcore("export", path, "-o", tmp_path / "model")
+    run_exported(tmp_path / "model", *options, tmp_path / "exported.csv")
+    for output in "own.csv", "exported.csv":
+        written = pl.read_csv(tmp_path / output, infer_schema=False)
+        assert written.select("id", "age").rows() == table.select("id", "age").rows()
+        assert written["probability"].is_null().to_list() == [False, False, True]
+
+
+def test_a_folder_keeps_the_identifiers_of_each_file(files, tmp_path):
+    (tmp_path / "new").mkdir()
+    draw_table(0).tail(2).with_columns(id=pl.Series(["3.10", "3.1"])).write_csv(tmp_path / "new/a.csv")
+    draw_table(1).tail(1).with_columns(id=2**60 + 1).write_parquet(tmp_path / "new/b.parquet")
+    path = train("boosting-binary", files)
+    for source, expected in ("new", ["3.10", "3.1", str(2**60 + 1)]), ("new/b.parquet", [2**60 + 1]):
+        fedcore("predict", path, tmp_path / source, "--keep", "id", "-o", tmp_path / "out.parquet")
+        assert pl.read_parquet(tmp_path / "out.parquet")["id"].to_list() == expected
+
+
+@pytest.mark.parametrize("name", ["regression-cox", "boosting-multiclass"])
+def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(files, name, tmp_path):
+    path, folder, output = train(name, files), tmp_path / "model", tmp_path / "out.parquet"
+    fedcore("export", path, "-o", folder)
+    assert "not an empty folder" in fedcore("export", path, "-o", folder, code=2)
+    run_exported(folder, files[1], "-o", output)
     np.testing.assert_allclose(pl.read_parquet(output).drop("row"), load_model(path).predict(draw_table(1)), atol=1e-6)
     assert ("stratified by site" in (folder / "README.md").read_text()) == (name == "regression-cox")
 
