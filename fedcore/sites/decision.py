@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+from collections import defaultdict
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore.sites.approved_files import describe_changes
@@ -15,12 +16,12 @@ from fedcore.tasks.disclosure import ANALYSES, is_built_in
 from fedcore.tasks.project import has_entrypoint
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from fedcore.sites.offers import CohortTerms, Offer
     from fedcore.sites.policy import Grant, Reveal, SitePolicy
-    from fedcore.sites.records import Approval, CodeSource, Decisions, JobRecord, PooledData, Step
+    from fedcore.sites.records import Approval, CodeSource, Decisions, Entry, JobRecord, PooledData, Step
 
 NO_HUB_CODE = "this site accepts no code from the hub"
 _OFFERED_AGAIN = "a job with this name was approved automatically before, and another run or other slots would get all answers again"
@@ -206,10 +207,22 @@ def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> 
     )
 
 
-def has_new_partners(offer: Offer, approvals: Iterable[Approval]) -> bool:
-    """Return whether a partner has a key that no steward of this site has accepted before."""
-    known = {(one.name, one.public_key) for approval in approvals if approval.offer.cohort for one in approval.offer.cohort.sites}
-    return offer.cohort is not None and any((one.name, one.public_key) not in known for one in offer.cohort.sites)
+def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
+    """Return the key that currently counts as checked for each partner, given the histories of one hub's jobs.
+
+    An approval replaces a partner's earlier key. A withdrawal rejects every key that was accepted for its job, even if the approval of
+    another job has it too: the reason may be a fingerprint that did not match.
+    """
+    entries = [(entry, job) for job, history in enumerate(histories) for entry in history]
+    accepted: dict[str, str] = {}
+    accepted_for_job: defaultdict[int, set[tuple[str, str]]] = defaultdict(set)
+    for entry, job in sorted(entries, key=lambda pair: pair[0].at):
+        if entry.action == "approved":
+            accepted.update(entry.partner_keys)
+            accepted_for_job[job].update(entry.partner_keys.items())
+        elif entry.action == "withdrew":
+            accepted = {name: key for name, key in accepted.items() if (name, key) not in accepted_for_job[job]}
+    return accepted
 
 
 def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: Path) -> SitePolicy:

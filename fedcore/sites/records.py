@@ -113,6 +113,8 @@ class Entry(_Record):
     by: str
     at: float
     note: str = ""
+    partner_keys: dict[str, str] = {}
+    """For an approval: the public key that it accepts for each partner, by the partner's name."""
 
 
 class JobRecord(_Record):
@@ -134,7 +136,7 @@ class JobRecord(_Record):
     warnings: tuple[Finding, ...] = ()
     """What the steward should know before deciding, for example that the job repeats another one with other partners."""
     new_partners: bool = False
-    """Whether a partner's key is in no earlier approval, so that the fingerprint has to be compared."""
+    """Whether a partner's key is not the one that a steward has accepted last, so that the fingerprint has to be compared."""
     terms: tuple[tuple[str, str], ...] = ()
     """The technical terms as (label, text)."""
     source: CodeSource = "installed"
@@ -258,6 +260,7 @@ class Decisions(_Record):
     approval: Approval | None = None
     """The latest one. It does not count while the job is declined."""
     review: Review | None = None
+    """Declining the job or withdrawing from it discards the review."""
     declined: bool = False
     note: str = ""
     """What the organizer is told."""

@@ -36,10 +36,10 @@ from fedcore.sites.decision import (
     decide,
     describe_use,
     describe_withheld,
+    find_accepted_keys,
     find_repeats,
     find_reveal,
     fixed_sharing,
-    has_new_partners,
     is_automatic,
     names_entrypoint,
     narrow,
@@ -509,7 +509,7 @@ class SiteRunner:
             assert policy is not None
             record.use, record.sharing = describe_use(grant, job.offer), fixed_sharing(policy, grant)
             record.warnings = find_repeats(record, (other.record for other in self._jobs.values()))
-            record.new_partners = has_new_partners(job.offer, (one.approval for one in (self._decisions or {}).values() if one.approval))
+            record.new_partners = self._has_new_partners(job)
             decision = decide(grant, record, decisions, started=self._started, repeated=self._is_repeated(job))
             decision = self._try(job, policy, decision)
             self._set_state(job, decision)
@@ -582,6 +582,14 @@ class SiteRunner:
             return decision
         why = "its trial has failed" if record.trial is not None and record.trial.state == "failed" else "its trial is running"
         return SiteDecision("waiting", decision.why or why, grant, (*decision.needs, "trial"))
+
+    def _has_new_partners(self, job: _Job) -> bool:
+        """Return whether a partner's key differs from the one that a steward has accepted for this hub."""
+        if job.offer.cohort is None:
+            return False
+        jobs_of_hub = [other for other in self._jobs.values() if other.record.hub.key == job.record.hub.key]
+        accepted = find_accepted_keys(self._decisions_on(other).history for other in jobs_of_hub)
+        return any(accepted.get(partner.name) != (partner.public_key or "") for partner in job.offer.cohort.sites)
 
     def _is_repeated(self, job: _Job) -> bool:
         """Return whether a job would get new counts under a name that was already approved automatically."""

@@ -144,8 +144,10 @@ class Steward:
                 warnings=job.warnings,
             )
             decisions.declined, decisions.note = False, ""
+            partners = () if job.offer.cohort is None else job.offer.cohort.sites
+            keys = {partner.name: partner.public_key or "" for partner in partners}
             note = "Accepted the risk that comparing it with earlier results reveals individuals." if job.risks else ""
-            decisions.history.append(Entry(action="approved", by=by, at=decisions.approval.at, note=note))
+            decisions.history.append(Entry(action="approved", by=by, at=decisions.approval.at, note=note, partner_keys=keys))
 
     def decline(self, job_id: str, by: str, note: str = "") -> None:
         """Decline a job, or withdraw from it, which stops its workers and any continuation after its end. The organizer gets the note."""
@@ -153,6 +155,7 @@ class Steward:
         with self.store.deciding(job.id) as decisions:
             had_agreed = not decisions.declined and (decisions.approval or job.approved_at) is not None
             decisions.declined, decisions.note = True, note
+            decisions.review = None
             decisions.history.append(Entry(action="withdrew" if had_agreed else "declined", by=by, at=time.time(), note=note))
 
     def tell(self, job_id: str, by: str, text: str) -> None:

@@ -12,6 +12,7 @@ import tarfile
 import pytest
 
 from fedcore.models.regression import task as regression_task
+from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
 from fedcore.sites.decision import describe_withheld
 from fedcore.sites.gate.audit import read_audit
@@ -321,6 +322,51 @@ def test_withdrawing_stops_the_workers_and_outlasts_a_restart_and_a_new_offer(si
     assert (site.signals, site.hub.report.states, site.hub.report.notes) == ([job.id], {"u": "declined"}, {"u": "Consent has expired."})
     site.restart()
     assert (site.offer().state, site.offer(regression()).state, site.started) == ("ended", "declined", ["worker-0"])
+
+
+def offer_with_partner(site, name, key):
+    """Offer a masked job in which the partner north has this key. Return whether the steward has to compare the fingerprint."""
+    create_site_key(site.folder / "clinic.key")
+    keys = {"clinic": public_text(read_site_key(site.folder / "clinic.key")), "north": key, "south": "the key of south"}
+    partners = tuple(Partner(name=partner, indexes=(index,), public_key=keys[partner]) for index, partner in enumerate(keys))
+    cohort = CohortTerms(workers=3, sites=partners, smallest=3, min_epochs=1)
+    job = site.offer(regression(uid=name, name=name, masked=True, cohort=cohort, phase="Queued"))
+    assert job.state == "waiting"
+    return site.steward.job(name).new_partners
+
+
+def test_the_keys_of_a_withdrawn_approval_have_to_be_compared_again(site):
+    assert offer_with_partner(site, "first", "forged")
+    site.approve("first")
+    assert not offer_with_partner(site, "second", "forged")
+    site.steward.decline("second", "Data Steward")
+    assert not offer_with_partner(site, "third", "forged"), "declining a request says nothing about the keys"
+    site.approve("third")
+    site.steward.decline("third", "Data Steward", "Our partners see another fingerprint.")
+    site.restart()
+    assert offer_with_partner(site, "fourth", "forged"), "although the first approval still stands"
+    site.approve("fourth")
+    assert not offer_with_partner(site, "fifth", "forged")
+
+
+def test_a_key_that_was_replaced_has_to_be_compared_again(site):
+    for key in "old", "new":
+        assert offer_with_partner(site, key, key)
+        site.approve(key)
+    assert offer_with_partner(site, "back", "old")
+    site.steward.decline("new", "Data Steward")
+    assert offer_with_partner(site, "back-again", "old")
+
+
+def test_the_code_of_a_withdrawn_job_counts_as_unread(site):
+    offer = with_archive(site, pack_files({"task.py": b""}))
+    other = offer.model_copy(update={"uid": "v", "name": "other"})
+    site.offer(other, offer)
+    assert "review" not in review(site).needs
+    assert [file.change for file in site.steward.code("other")] == ["unchanged"]
+    site.steward.decline("study", "Data Steward")
+    assert [file.change for file in site.steward.code("other")] == ["added"]
+    assert "review" in site.approve().needs
 
 
 def audited_actions(file):
