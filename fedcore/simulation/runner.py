@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import psutil
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.memory import release_freed_memory
 from fedcore._util.text import count
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
@@ -260,6 +261,7 @@ class SimulatedClients:
             self._clients.popitem(last=False)
         if resident > self._collect_at:
             gc.collect()
+            release_freed_memory()  # or the freed tasks would count as memory in use, and each collection would raise the threshold
             self._collect_at = max(self._max_bytes, self._process.memory_info().rss) + _GARBAGE_BYTES
 
 

@@ -4,8 +4,10 @@ import gc
 import weakref
 
 import numpy as np
+import psutil
 import pytest
 
+from fedcore._util.process.memory import keep_freed_memory
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Pipeline
 from fedcore.privacy.accounting import compute_epsilon
@@ -16,6 +18,7 @@ from fedcore.simulation.rejections import describe_rejections
 from fedcore.tasks import Evaluated, Trained
 from support.clients import options, train, welcome
 
+MIB = 2**20
 ZERO = {"w": np.zeros(3, np.float32)}
 
 
@@ -58,6 +61,28 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
         gc.enable()
     assert steps == [step for index in range(4) for step in (("create", index, 0), ("train", index, 1))]
     assert (report.clients, report.samples) == (4, 4)
+
+
+@pytest.mark.linux
+def test_evicted_tasks_that_refer_to_themselves_stay_within_the_budget(monkeypatch, tmp_path):
+    process, resident = psutil.Process(), []
+
+    class Large(Simulated):
+        def __init__(self, context):
+            super().__init__(context)
+            self.itself = self
+            self.numbers = np.ones(4 * MIB, np.uint8)
+            resident.append(process.memory_info().rss)
+
+    monkeypatch.setattr(runner, "_KEPT_BYTES", 16 * MIB)
+    monkeypatch.setattr(runner, "_GARBAGE_BYTES", 16 * MIB)
+    keep_freed_memory()  # as every worker does
+    gc.disable()
+    try:
+        train(simulate(Large, tmp_path, "0-199"), ZERO, clients="0-199")
+    finally:
+        gc.enable()
+    assert max(resident) - resident[0] < 64 * MIB
 
 
 def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):

@@ -1,5 +1,7 @@
 """Tune the memory allocator of a process."""
 
+import ctypes
+
 import numpy as np
 
 _KEPT_BYTES = 16 * 2**20
@@ -12,3 +14,13 @@ def keep_freed_memory() -> None:
     touched, so it takes no memory.
     """
     np.empty(_KEPT_BYTES, np.uint8)
+
+
+def release_freed_memory() -> None:
+    """Return the free pages of glibc's heap to the system, so that they no longer count as resident (see malloc_trim(3)).
+
+    With another C library, this does nothing.
+    """
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if trim is not None:
+        trim(ctypes.c_size_t(0))
