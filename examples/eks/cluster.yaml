@@ -42,7 +42,7 @@ managedNodeGroups:
     disablePodIMDS: true
   - name: gpu-spot                         # workers with a GPU; empty until you scale it up
     amiFamily: AmazonLinux2023
-    instanceTypes: [g6.xlarge, g5.xlarge, g4dn.xlarge]
+    instanceTypes: [g5.xlarge, g4dn.xlarge]
     spot: true
     minSize: 0
     maxSize: 8

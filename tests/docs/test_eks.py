@@ -17,6 +17,10 @@ TEXT = PAGE.read_text(encoding="utf-8")
 COMMANDS = [line.strip() for block in re.findall(r"```sh\n(.*?)```", TEXT, re.DOTALL) for line in block.splitlines() if line.strip()]
 INLINE = re.findall(r"`((?:make|helm|kubectl|fedcore|eksctl|aws) [^`]+)`", TEXT)
 ALL = [*COMMANDS, *INLINE]
+OFFERED_IN_EVERY_ZONE = {
+    "eu-west-1": {"m7i.large", "m6i.large", "m7i.xlarge", "m6i.xlarge", "m6a.xlarge", "m5.xlarge", "g5.xlarge", "g4dn.xlarge"},
+}
+"""Before you add a type, check it with ``aws ec2 describe-instance-type-offerings --location-type availability-zone``."""
 
 
 def of(program):
@@ -107,6 +111,16 @@ def test_names_in_the_page_are_those_in_the_files():
     assert bucket in irsa["FederatedJob"]["spec"]["workers"]["template"]["spec"]["initContainers"][0]["args"]
     policy = json.loads((REPOSITORY / "examples/eks/s3-read.json").read_text(encoding="utf-8"))
     assert [statement["Resource"] for statement in policy["Statement"]] == ["arn:aws:s3:::my-bucket", "arn:aws:s3:::my-bucket/mnist/*"]
+
+
+def test_all_examples_use_one_region_that_offers_their_instance_types():
+    """eksctl stops unless two zones offer every instance type of a cluster file."""
+    examples = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "examples").rglob("*.yaml")]
+    configuration = "\n".join([*COMMANDS, *examples])
+    (region,) = set(re.findall(r"\b[a-z]{2}-[a-z]+-\d(?=[a-f]?\b)", configuration))
+    instance_types = set(re.findall(r"\b[a-z]\d[a-z-]*\.\d*x?large\b", TEXT + configuration))
+    assert instance_types
+    assert instance_types <= OFFERED_IN_EVERY_ZONE[region]
 
 
 def test_conditions_and_events_in_the_page_exist():
