@@ -509,7 +509,9 @@ spec:
                     description: 'Time that a round waits for the remaining workers after reaching its quorum.
 
 
-                      If unset, a quarter of the time to quorum, at least 1 s.'
+                      If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a live worker that cannot be given less
+
+                      work, or is uploading a masked update.'
                     type: integer
                     minimum: 0
                     maximum: 3600

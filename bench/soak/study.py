@@ -140,7 +140,7 @@ class Study:
             "rounds": rounds,
             "task": {"entrypoint": _ENTRYPOINT, "stallSeconds": 3},
             "workload": {"policy": "fixed"},
-            "quorum": {"percent": 75},
+            "quorum": {"percent": 75, "graceSeconds": 1},
             "security": {"secureAggregation": {"mode": "required"}},
             "workers": {"replicas": len(names), "sites": sites},
         }

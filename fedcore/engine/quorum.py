@@ -9,6 +9,7 @@ from fedcore.protocol.reasons import Outcome
 
 if TYPE_CHECKING:
     from fedcore.engine.round import Round
+    from fedcore.engine.state import SharedState
     from fedcore.spec import Quorum
 
 
@@ -20,24 +21,31 @@ def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     """Return how long a round waits for the other updates after it has reached its quorum.
 
     The default is a quarter of the time that it took to reach the quorum, and at least a second, so that workers of similar speed still
-    make it into the round.
+    make it into the round. A worker that cannot be given less work gets longer: see `closing_outcome`.
     """
     if quorum.grace_seconds is not None:
         return float(quorum.grace_seconds)
     return max(GRACE_FLOOR_SECONDS, GRACE_SHARE * quorum_took_seconds)
 
 
-def closing_outcome(current: Round, required: int, live: set[int], now: float) -> Outcome | None:
+def closing_outcome(current: Round, state: SharedState, now: float) -> Outcome | None:
     """Return the outcome if a round can close now, or None if it stays open.
 
-    It closes once it has ``required`` updates, and either the grace period is over or it waits for none of the ``live`` workers.
+    It needs the required updates. It then waits for the other live participants until the grace period is over. Unless the job sets
+    ``graceSeconds``, it waits until its deadline for those that cannot be given less work, because they would miss every round.
     """
-    if current.accepted < required:
+    if current.accepted < state.required:
         return None
-    missing = [one for index in live if (one := current.participants.get(index)) is not None and one.answered is None]
-    due = current.grace_at is not None and now >= current.grace_at
-    if not due and any(participant.waited_for for participant in missing):
-        return None
+    is_grace_over = current.grace_at is not None and now >= current.grace_at
+    allows_long_grace = state.spec.quorum.grace_seconds is None and not state.is_overdue(now)
+    for worker in state.members.live():
+        participant = current.participants.get(worker.index)
+        if participant is None or participant.answered is not None or not participant.waited_for:
+            continue
+        if not is_grace_over:
+            return None
+        if participant.has_long_grace and allows_long_grace:
+            return None
     return Outcome.FULL if current.accepted == len(current.participants) else Outcome.QUORUM
 
 

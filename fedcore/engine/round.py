@@ -26,6 +26,10 @@ class Participant:
     epochs: float
     waited_for: bool
     """Whether the round waits for this worker after reaching its quorum. False for one that joined late or restarted."""
+    has_long_grace: bool = False
+    """Whether that wait lasts until the round's deadline, because the worker cannot be given less work."""
+    is_late: bool = False
+    """Whether its update was accepted after the usual grace period had ended."""
     sent_at: float | None = None
     """When the task was last sent; None before that, and after a restart of the coordinator."""
     done: float = 0.0
@@ -59,6 +63,7 @@ class Round:
     first_accepted_at: float | None = None
     quorum_at: float | None = None
     grace_at: float | None = None
+    """When the usual grace period ends; None before the quorum is reached."""
     results: dict[int, ClientMetrics] = field(default_factory=dict)
     """Samples and training metrics of each accepted update, by index of the worker."""
     lost: int = 0
@@ -95,6 +100,7 @@ class Round:
     def accept(self, index: int, training: ClientMetrics, now: float) -> None:
         """Accept an update."""
         self.participants[index].answered = Answered.ACCEPTED
+        self.participants[index].is_late = self.grace_at is not None and now > self.grace_at
         self.counted.append(index)
         self.results[index] = training
         if self.first_accepted_at is None:

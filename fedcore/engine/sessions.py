@@ -72,7 +72,7 @@ class Sessions:
         if hello.stalled:
             self._note_left(worker, f"{STALLED}: {hello.stalled}, and is being restarted", now)
         if not worker.preparing:
-            self._admit(worker, decided.kind)
+            self._admit(worker, decided.kind, has_stalled=bool(hello.stalled))
         welcome = make_welcome(state.spec, state.run_id, worker)
         for feature in features:
             welcome = feature.on_register(hello, welcome)
@@ -80,7 +80,7 @@ class Sessions:
                 self.remove(other, reason, now)
         return welcome
 
-    def _admit(self, worker: Worker, kind: str) -> None:
+    def _admit(self, worker: Worker, kind: str, *, has_stalled: bool) -> None:
         state = self._state
         heapq.heappush(self._timeouts, (worker.silent_at, worker.session))
         state.given_up.pop(worker.index, None)
@@ -90,7 +90,8 @@ class Sessions:
         is_needed = worker.index in state.spec.workers.site_slots and state.members.live_count <= state.required
         if participant is not None and participant.answered is Answered.EXHAUSTED and is_needed:
             participant.ask_again()  # the site may have been repaired, and the deadline may be days away
-        if kind != "reconnect" and state.round is not None and worker.index in state.round.participants:
+        starts_over = has_stalled or kind != "reconnect"
+        if starts_over and state.round is not None and worker.index in state.round.participants:
             state.round.participants[worker.index].waited_for = False
         state.record(WorkerRegistered(worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples))
 

@@ -68,6 +68,8 @@ class TrainingRounds:
         self._checkpoint = checkpoint
         self._plan = RoundPlan(state.spec.seed, state.spec.workload)
         self._closing_events: list[Event] = []
+        self._unresponsive: set[int] = set()
+        """Indexes of the workers that have missed a round's deadline and not asked for a task since. They may be hung."""
         self.paces: dict[int, wl.Pace] = {}
 
     @property
@@ -111,7 +113,12 @@ class TrainingRounds:
     def _join(self, worker: Worker, cohort: wl.Cohort, *, waited_for: bool) -> Participant:
         epochs = wl.assign(self._plan.workload, self.paces.get(worker.index, wl.Pace()), cohort, whole=worker.whole_epochs)
         participant = self._round.participants[worker.index] = Participant(epochs, waited_for)
+        self._set_grace(worker, participant)
         return participant
+
+    def _set_grace(self, worker: Worker, participant: Participant) -> None:
+        has_least_work = wl.is_least(self._plan.workload, participant.epochs, whole=worker.whole_epochs)
+        participant.has_long_grace = has_least_work and worker.index not in self._unresponsive
 
     def _participant(self, worker: Worker, now: float) -> Participant:
         """Return a worker's `Participant`, adding the worker to the round if necessary.
@@ -132,6 +139,8 @@ class TrainingRounds:
         assert state.model is not None
         evaluate = current.evaluate_base and TaskKind.EVALUATE in worker.kinds
         participant.sent_at, participant.done = now, 0.0
+        self._unresponsive.discard(worker.index)
+        self._set_grace(worker, participant)
         state.trips.start(worker, current.number, now)
         state.record(
             TaskSent(round=current.number, worker=worker.name, attempt=worker.attempt, epochs=participant.epochs, evaluate=evaluate)
@@ -273,8 +282,10 @@ class TrainingRounds:
         if current.quorum_at is not None:
             grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
             current.grace_at = min(current.quorum_at + grace, state.deadline or now)
-            outcome = closing_outcome(current, state.required, {worker.index for worker in state.members.live()}, now)
+            outcome = closing_outcome(current, state, now)
             if outcome is not None and now >= self._evaluators.awaited_until:
+                if state.is_overdue(now):
+                    self._unresponsive.update(index for index, participant in self._live_participants() if participant.answered is None)
                 return outcome
         if state.is_overdue(now):
             current.deadlines_missed += 1
@@ -329,7 +340,7 @@ class TrainingRounds:
         workload = self._plan.workload
         for index, participant in self._live_participants():
             pace = self.paces.get(index, wl.Pace())
-            if participant.answered is Answered.ACCEPTED:
+            if participant.answered is Answered.ACCEPTED and not participant.is_late:  # with more work, a late one would miss a round
                 self.paces[index] = wl.after_timely_round(workload, pace, participant.epochs)
             elif participant.answered is None and participant.waited_for:  # a worker that joined later had less time
                 elapsed = None if participant.sent_at is None else now - participant.sent_at

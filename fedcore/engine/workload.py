@@ -76,6 +76,15 @@ def assign(workload: Workload, pace: Pace, others: Cohort, *, whole: bool = Fals
     return epochs
 
 
+def is_least(workload: Workload, epochs: float, *, whole: bool) -> bool:
+    """Return whether a worker with a task of ``epochs`` cannot be given less work. For ``whole``, see `assign`."""
+    if workload.policy == "fixed":
+        return True
+    if whole:
+        return epochs <= math.ceil(workload.min_epochs)
+    return epochs <= workload.min_epochs
+
+
 def _fixed(workload: Workload, _pace: Pace, _others: Cohort) -> float:
     return workload.epochs
 

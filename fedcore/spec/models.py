@@ -552,7 +552,8 @@ class Quorum(Model):
     grace_seconds: int | None = Field(None, ge=0, le=3600)
     """Time that a round waits for the remaining workers after reaching its quorum.
 
-    If unset, a quarter of the time to quorum, at least 1 s.
+    If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a live worker that cannot be given less
+    work, or is uploading a masked update.
     """
     round_timeout_seconds: int = Field(600, ge=1, le=_WEEK)
     """Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting."""

@@ -54,7 +54,7 @@ def test_a_node_is_cut_off_and_comes_back(operator, local_cluster, namespace, nu
         spec = {
             "rounds": ROUNDS[name],
             "task": {"parameters": {"seconds": seconds, "values": "100"}},
-            "quorum": {"percent": percent},
+            "quorum": {"percent": percent, "graceSeconds": 1},
             "workload": {"policy": "fixed"},
             "coordinator": coordinator,
         }

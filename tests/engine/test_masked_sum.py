@@ -175,8 +175,9 @@ def test_member_lost_after_its_upload(job):
     job.assert_opened(range(5))
 
 
-def test_member_that_is_too_slow(job):
-    """The others wait for it as long as for any update after the quorum, and no deadline stays when it has passed."""
+def test_member_that_is_too_slow(bottle):
+    """The others wait for it for ``graceSeconds``, and no deadline stays when that has passed."""
+    job = Masked(bottle, quorum={"percent": 80, "graceSeconds": 2})
     job.work_until(SumStep.UPLOAD, range(5))
     for index in range(4):
         job.work(index)
@@ -184,6 +185,41 @@ def test_member_that_is_too_slow(job):
     job.bottle.wait(5)
     finish(job, range(4))
     job.assert_opened(range(4))
+
+
+def keep_alive(job, seconds):
+    for _ in range(seconds // 5):
+        job.bottle.wait(5)
+        for index in range(5):
+            job.bottle.send(msg.SignOfLife(f"s{index}.1"))
+
+
+def test_a_member_that_cannot_train_less_is_awaited_before_the_sum_begins(bottle):
+    job = Masked(bottle, workload={"policy": "fixed"})
+    for index in range(4):
+        job.work(index)
+    keep_alive(job, 100)
+    finish(job, range(5))
+    job.assert_opened(range(5))
+
+
+def test_a_slow_masked_upload_is_awaited_because_less_work_would_not_shorten_it(job):
+    job.work_until(SumStep.UPLOAD, range(5))
+    for index in range(4):
+        job.work(index)
+    keep_alive(job, 100)
+    finish(job, range(5))
+    job.assert_opened(range(5))
+
+
+def test_a_masked_upload_that_never_arrives_costs_one_timeout_and_not_the_quorum(job):
+    job.work_until(SumStep.UPLOAD, range(5))
+    for index in range(4):
+        job.work(index)
+    keep_alive(job, 600)
+    finish(job, range(4))
+    job.assert_opened(range(4))
+    assert not job.bottle.events("quorum_lost")
 
 
 def test_too_few_updates(bottle):

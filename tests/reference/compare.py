@@ -5,6 +5,7 @@ import pprint
 import tempfile
 from collections import Counter, defaultdict
 from contextlib import redirect_stderr
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -178,6 +179,7 @@ def check_participation(scenario, job, record, timing, expected):
     for (_, number), epochs in timing.epochs.items():
         assert epochs == job.epochs if spec.get("workload.policy") == "fixed" or number == 1 else lowest <= epochs <= highest
     assert spec.get("quorum.lateRounds") or not any(timing.late.values())
+    is_only_slow = not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
     for number, one in expected.rounds.items():
         where = f"round {number}: {one}"
         if job.simulated:
@@ -199,6 +201,9 @@ def check_participation(scenario, job, record, timing, expected):
             before = expected.rounds.get(number - 1)
             busy = set() if waits_for_all or before is None else before.rejected  # they may still be on their second attempt
             assert one.counted >= one.sampled - one.rejected - busy, f"a valid update did not count in {where}"
+        if is_only_slow and not (job.simulated or job.private or one.rejected):
+            awaited = {index for index in one.sampled if model.is_awaited(job, timing.epochs.get((index, number), job.epochs))}
+            assert one.counted >= awaited, f"a slow worker that cannot be given less work did not count in {where}"
 
 
 def find_rejected_twice(record, number):

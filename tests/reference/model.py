@@ -1,6 +1,7 @@
 """What a job computes, in plain numpy. This is the specification: it imports nothing of the product, and has no processes or network.
 
-A job does not define which updates arrive in time, nor how many epochs an adaptive workload policy assigns. `Timing` supplies both.
+A job does not define which updates arrive in time (but see `is_awaited`), nor how many epochs an adaptive workload policy assigns.
+`Timing` supplies both.
 Everything else follows from the job and its task. Secure aggregation appears only where it rounds large tensors or withholds metrics.
 
 Arithmetic is in float64. A tensor is rounded to its dtype wherever it is stored or sent.
@@ -40,6 +41,7 @@ class Job:
         self.per_round = min(get("simulation.clientsPerRound") or get("quorum.workersPerRound") or self.clients, self.clients)
         self.max_client_samples = get("workers.maxSamples", math.inf)
         self.epochs, self.evaluate_every = get("workload.epochs", 1.0), get("evaluation.everyRounds", 1)
+        self.grace_seconds = get("quorum.graceSeconds")
         self.metric, self.mode, self.target, self.patience = (
             get(f"evaluation.{name}") for name in ("metric", "mode", "target", "patience")
         )
@@ -52,6 +54,9 @@ class Job:
         self.settings = {"trim": 0.2, "group": 2} | OPTIMIZERS.get(self.optimizer, {}) | given
         self.clip_norm, self.max_norm, self.max_share = (get(f"aggregation.{name}") for name in ("clipNorm", "maxNorm", "maxShare"))
         self.secure = get("security.secureAggregation.mode", "required" if get("workers.sites") else "off") == "required"
+        self.min_epochs = get("workload.minEpochs", max(self.epochs / 2, 0.1) if self.secure else 0.1)
+        if get("workload.policy") == "fixed":
+            self.min_epochs = self.epochs
         self.coarse = self.secure and self.sites and get("task.disclosure") != "detailed"
         self.colluding = get("security.secureAggregation.colluding", 1)
         self.min_cohort = max(get("security.secureAggregation.minimumCohort", 3), self.colluding + 2)
@@ -438,6 +443,11 @@ class Relay(Client):
 
 
 # The server
+
+
+def is_awaited(job, epochs):
+    """Return whether a round waits until its timeout for a healthy worker with this task: only if it cannot be given less work."""
+    return job.grace_seconds is None and epochs <= job.min_epochs
 
 
 def weight_cap(samples, max_share):

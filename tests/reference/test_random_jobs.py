@@ -44,6 +44,14 @@ def test_each_former_bug_can_still_be_put_back():
     assert [bug for bug, replacement in MUTATIONS.items() if not is_applicable([replacement])] == []
 
 
+@pytest.mark.parametrize("mode", ["off", "required"])
+def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
+    options = {"quorum.percent": 75, "workload.minEpochs": 1.0, "security.secureAggregation.mode": mode}
+    spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
+    record = check(Scenario(0, spec, Faults(slow={(3, number): 30.0 for number in (1, 2, 3)}), {}))
+    assert record.accepted[3] == {1, 2, 3}
+
+
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():
     options = {"security.secureAggregation.mode": "required", "evaluation.metric": "loss", "evaluation.target": 1e9}
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}

@@ -13,6 +13,6 @@ spec:
     parameters: {partition: iid}
   workload: {policy: fixed, epochs: 30}
   evaluation: {everyRounds: 0}
-  quorum: {percent: 75, roundTimeoutSeconds: 600}
+  quorum: {percent: 75, graceSeconds: 1, roundTimeoutSeconds: 600}
   workers: {replicas: 16, maxRestartsPerWorker: 0}   # killed workers are not restarted
   activeDeadlineSeconds: 7200

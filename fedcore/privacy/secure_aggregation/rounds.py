@@ -14,7 +14,6 @@ from pydantic import BaseModel
 from fedcore._util.text import first_names
 from fedcore.engine import messages as msg
 from fedcore.engine.feature import refuse
-from fedcore.engine.quorum import grace_seconds
 from fedcore.engine.round import Answered, Round
 from fedcore.engine.round_protocol import Aggregate, RoundProtocol
 from fedcore.engine.sampling import available, is_contributing
@@ -290,8 +289,11 @@ class SecureRounds(RoundProtocol):
         assert masked is not None
         if masked.counted and not masked.held:
             return None  # it is being written
-        if masked.step is SumStep.UPLOAD and current.grace_at is None and masked.are_enough(set(masked.uploaded), state.required):
-            current.grace_at = now + grace_seconds(state.spec.quorum, now - (state.armed_at or now))
+        # Less work would not shorten an upload, so without graceSeconds, live members have until the deadline.
+        grace_seconds = state.spec.quorum.grace_seconds
+        has_quorum = masked.step is SumStep.UPLOAD and masked.are_enough(set(masked.uploaded), state.required)
+        if has_quorum and grace_seconds is not None and current.grace_at is None:
+            current.grace_at = now + grace_seconds
         overdue = state.is_overdue(now)
         in_time = not overdue and (current.grace_at is None or now < current.grace_at)
         progress = masked.progress([worker.index for worker in state.members.live()], state.required, in_time=in_time)
@@ -304,6 +306,8 @@ class SecureRounds(RoundProtocol):
             self._collect_again(current, masked, now)
         elif progress is SumProgress.IS_COMPLETE:
             self._hold(current, masked)
+            if overdue:  # the uploads have used up the time, and the members still have to unmask the sum
+                state.armed_at = now
         elif progress is SumProgress.CANNOT_BE_OPENED:
             lost = f"{len(masked.unable)} of {len(masked.members)} workers have lost their keys (--state-dir keeps them)"
             problem = f"the masked sum of round {current.number} cannot be unmasked: {lost}"

@@ -1,0 +1,123 @@
+"""How long a round that has its quorum waits for a worker that cannot be given less work."""
+
+import pytest
+
+from fedcore.engine import messages as msg
+
+SLOW = 3
+TIMEOUT = 60
+
+
+def begin(bottle, workload, *, whole_epochs=False, **quorum):
+    """Start round 1 of a job with four workers, which needs three updates."""
+    job = bottle(4, rounds=9, quorum={"percent": 75, "roundTimeoutSeconds": TIMEOUT, **quorum}, workload=workload)
+    for index in range(4):
+        job.register(index, whole_epochs=whole_epochs)
+    job.ask(0)
+    job.submit(0, 0, base="")
+    return job
+
+
+def reach_quorum(job):
+    for index in range(SLOW):
+        job.submit(index, job.task(index).round)
+
+
+def wait(job, seconds, live=range(4)):
+    for _ in range(seconds):
+        job.wait(1)
+        for index in live:
+            job.send(msg.SignOfLife(f"s{index}.1"))
+
+
+def outcomes(job):
+    return [event["outcome"] for event in job.events("round_closed")]
+
+
+@pytest.mark.parametrize(
+    ("workload", "whole_epochs", "is_awaited"),
+    [
+        ({"policy": "fixed"}, False, True),
+        ({"policy": "aimd"}, True, True),
+        ({"policy": "deadline"}, True, True),
+        ({"policy": "aimd", "minEpochs": 1}, False, True),
+        ({"policy": "aimd", "epochs": 2, "minEpochs": 1.5}, True, True),
+        ({"policy": "aimd"}, False, False),
+        ({"policy": "aimd", "epochs": 2}, True, False),
+    ],
+)
+def test_a_slow_worker_is_awaited_only_if_it_cannot_be_given_less_work(bottle, workload, whole_epochs, is_awaited):
+    job = begin(bottle, workload, whole_epochs=whole_epochs)
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, TIMEOUT - 1)
+    assert job.submit(SLOW, 1).result == ("accepted" if is_awaited else "stale")
+
+
+def test_grace_seconds_limits_the_wait(bottle):
+    job = begin(bottle, {"policy": "fixed"}, graceSeconds=3)
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, 3)
+    assert outcomes(job) == ["quorum"]
+
+
+def test_a_worker_that_needed_the_longer_wait_is_not_given_more_work(bottle):
+    job = begin(bottle, {"policy": "aimd", "minEpochs": 0.5})
+    assigned = []
+    for _ in range(4):
+        task = job.task(SLOW)
+        assigned.append(task.work.epochs)
+        reach_quorum(job)
+        wait(job, 10)
+        job.submit(SLOW, task.round)
+    assert assigned == [1, 0.5, 0.5, 0.5]
+    assert outcomes(job) == ["quorum", "full", "full", "full"]
+
+
+def test_a_worker_that_is_still_busy_with_the_previous_round_is_awaited(bottle):
+    job = begin(bottle, {"policy": "aimd", "epochs": 2}, whole_epochs=True)
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, 2)
+    reach_quorum(job)
+    wait(job, 10)
+    job.submit(SLOW, job.task(SLOW).round)
+    assert outcomes(job) == ["quorum", "full"]
+
+
+def test_the_wait_ends_when_the_worker_is_lost(bottle):
+    job = begin(bottle, {"policy": "fixed"})
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, 15, live=range(SLOW))
+    assert outcomes(job) == ["quorum"]
+
+
+def test_the_wait_ends_when_a_stalled_worker_is_restarted(bottle):
+    job = begin(bottle, {"policy": "fixed"})
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, 10)
+    assert outcomes(job) == []
+    job.register(SLOW, instance="i3.1", session="restarted", stalled="its training made no progress for 10 s")
+    assert outcomes(job) == ["quorum"]
+
+
+def test_a_hung_worker_delays_only_one_round_and_is_awaited_again_when_it_recovers(bottle):
+    job = begin(bottle, {"policy": "fixed"})
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, TIMEOUT)
+    assert outcomes(job) == ["quorum"]
+
+    reach_quorum(job)
+    wait(job, 1)
+    assert outcomes(job) == ["quorum", "quorum"]
+
+    job.task(SLOW)
+    reach_quorum(job)
+    wait(job, 10)
+    job.submit(SLOW, 3)
+    assert outcomes(job) == ["quorum", "quorum", "full"]
+    assert not job.events("quorum_lost")
