@@ -337,7 +337,7 @@ def test_the_number_of_validation_samples_does_not_count_the_classes_of_the_mode
     )
     evaluated = site.evaluate(model)
     binary = ["brier_score", "calibration", "calibration_slope", "calibration_intercept"] if len(classes) == 2 else []
-    assert (evaluated.samples, set(evaluated.statistics)) == (20, {"loss", "accuracy", "roc_auc", *binary})
+    assert (evaluated.samples, set(evaluated.statistics)) == (site.eval_samples(), {"loss", "accuracy", "roc_auc", *binary})
 
 
 @pytest.mark.parametrize("column", ["x", "y"])

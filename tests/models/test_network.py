@@ -60,7 +60,7 @@ def test_a_schema_gives_the_features_without_the_columns_of_the_target(context):
 
 def test_all_rows_of_a_person_are_on_one_side(context):
     context = with_table(replace(context, dataset=DatasetRules(person="id")), draw_table(0).with_columns(pl.col("id") % 5))
-    assert (network(context).samples(), network(context).eval_samples()) == (120, 30)
+    assert network(context).eval_samples() in {30, 60, 90, 120}
     with pytest.raises(TaskSetupError, match="id identifies a person"):
         network(context, numbers={"id": (0, 1)})
 

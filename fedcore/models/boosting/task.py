@@ -14,6 +14,7 @@ from fedcore.models.boosting import bins
 from fedcore.models.boosting.options import BoostingOptions
 from fedcore.models.boosting.rows import BoostedRows, require
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
+from fedcore.models.holdout import hold_out
 from fedcore.models.objectives import score_margins
 from fedcore.tables import as_categories, read_table, site_table
 from fedcore.tables.encoding import TableEncoding
@@ -56,7 +57,10 @@ class BoostingTask:
         options = self._options = BoostingOptions.parse(context.parameters)
         options.disclosure.enforce(context.dataset)
         if table is None:
-            table = read_table(site_table(context), usecols=options.disclosure.columns, float32=options.numeric)
+            columns = [*options.features, options.target]
+            if context.dataset is not None and context.dataset.person is not None:
+                columns.append(context.dataset.person)
+            table = read_table(site_table(context), usecols=columns, float32=options.numeric)
         if absent := [name for name in (*options.features, options.target) if name not in table.columns]:
             raise TaskSetupError(f"the table has no column {absent[0]!r}")
         target = _read_column(table[options.target], options)
@@ -66,9 +70,9 @@ class BoostingTask:
         if isinstance(target, np.ndarray) and _is_blurred(table[options.target], target):
             problem = f"float32 is too coarse for the differences in {options.target}, so the trees and their metrics are unreliable"
             context.log(f"warning: {problem}; subtract the same constant from it at all sites")
-        held_out = len(known) if context.evaluate_only else int(options.validation_fraction * len(known))
-        order = np.random.RandomState([context.seed % 2**32, context.index]).permutation(known) if held_out else known
-        self._validation, self._training = (BoostedRows(np.sort(part), options) for part in np.split(order, [held_out]))
+        is_held_out = hold_out(table, context, options.validation_fraction)[known]
+        self._validation = BoostedRows(known[is_held_out], options)
+        self._training = BoostedRows(known[~is_held_out], options)
         checksum = xxh3_64()
         for name in (*options.features, options.target):  # one at a time, so that only the rows keep a copy
             values = target if name == options.target else _read_column(table[name], options)

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from fedcore._util.text import count
+from fedcore.models.holdout import hold_out
 from fedcore.models.network.layers import descend, forward, network_margins, new_layers
 from fedcore.models.objectives import log_probabilities, score_margins, to_predictions
 from fedcore.tables import read_table, site_table
 from fedcore.tables.categories import TREATMENTS, category_name
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription, TableEncoding, select_columns
 from fedcore.tables.schema import schema_encoding
-from fedcore.tables.statistics.summary import identify_people
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import TableError, TaskRefusedError
@@ -61,7 +61,7 @@ class TableNetwork:
     batch_size : int, default 16
         Number of rows in a batch.
     validation_fraction : float, default 0.25
-        Share of the people who are held out at random, with all their rows. A worker that only evaluates uses all rows.
+        Probability that a person is held out, with all their rows. A worker that only evaluates uses all rows.
 
     Raises
     ------
@@ -100,6 +100,7 @@ class TableNetwork:
             outcome = select_columns(table, columns).select(target).to_series()
             encoded = description.encode_target(outcome)
             is_known = np.isfinite(encoded)
+            held_out = hold_out(table, context, validation_fraction)[is_known]
             table, encoded = table.filter(is_known), encoded[is_known]
             features = description.one_hot(table, unknown)
         except TableError as error:  # restarting the worker does not help
@@ -109,7 +110,6 @@ class TableNetwork:
         for warning in description.describe_gaps(table):
             context.log(warning)
         truth = encoded if classes is not None else outcome.filter(is_known).cast(float).to_numpy()
-        held_out = _hold_out(table, context, 1 if context.evaluate_only else validation_fraction)
         self._features, self._target = features[~held_out], encoded[~held_out]
         self._validation_features, self._validation_target = features[held_out], truth[held_out]
 
@@ -250,12 +250,6 @@ def _describe(encoding: TableEncoding, target: str, sources: Sequence[str], clas
         scales=scales,
         dates=tuple(name for name in features if name in encoding.dates),
     )
-
-
-def _hold_out(table: pl.DataFrame, context: Context, fraction: float) -> NDArray[np.bool_]:
-    people = identify_people(table, None if context.dataset is None else context.dataset.person)
-    shuffled = np.random.RandomState([context.seed % 2**32, context.index]).permutation(np.unique(people))
-    return np.isin(people, shuffled[: int(fraction * len(shuffled))])
 
 
 def _require(condition: object, problem: str) -> None:

@@ -69,6 +69,8 @@ class _World:
         (folder / "roster.json").write_text(json.dumps({index: public_text(_KEYS[index]) for index in range(history.sites)}))
         (folder / "site.json").write_text(json.dumps(history.policy))
         (folder / "stays.csv").write_text(make_table(records))
+        (folder / "releases/stays").mkdir(parents=True)
+        (folder / "releases/stays/secret").write_text("the same in both worlds")  # it decides who is held out
         options = {"entrypoint": history.job.entrypoint, "job": "study", "policy": folder / "site.json", "site_dir": folder}
         self._site = _TappedSite(history.welcome.index, self, folder, **options)
 
