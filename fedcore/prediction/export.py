@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from jinja2 import Template
 
+from fedcore.prediction.made_up_rows import make_check
 from fedcore.prediction.model_card import model_card
 from fedcore.prediction.models import load_model
 
@@ -30,7 +31,7 @@ _RUNTIMES = {"regression": [], "boosting": ["xgboost>=3.1"], "network": ["onnxru
 
 
 def export_model(file: Path, folder: Path) -> None:
-    """Write a model, its preprocessing, predict.py and a model card to a new folder, either completely or not at all.
+    """Write a model, its preprocessing, predict.py, rows that check it, and a model card to a new folder, either completely or not at all.
 
     Raises
     ------
@@ -49,6 +50,7 @@ def export_model(file: Path, folder: Path) -> None:
     texts = _bundle(template.render(kind=model.kind))
     texts |= {"README.md": model_card(model, file), "requirements.txt": "\n".join(requirements) + "\n"}
     files = model.files() | {name: text.encode() for name, text in texts.items()}
+    files["check.json"] = make_check(model)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder.parent, prefix=".export-") as temporary:
         partial = Path(temporary, "model")

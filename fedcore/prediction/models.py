@@ -19,6 +19,7 @@ from fedcore.models.network.export import to_onnx
 from fedcore.models.network.layers import list_layers, network_margins
 from fedcore.models.objectives import to_predictions
 from fedcore.models.regression import features as regression
+from fedcore.prediction.made_up_rows import values_for_encoding, values_for_formula
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription, check_treatments, select_columns
 
 if TYPE_CHECKING:
@@ -107,6 +108,10 @@ class TableModel(ABC):
         """Return the model in a standard format, and its preprocessing as JSON, by file name."""
 
     @abstractmethod
+    def made_up_values(self) -> dict[str, Sequence[Any]]:
+        """Return a few possible values for each of the ``columns``. Apart from the names of categories, they do not depend on any data."""
+
+    @abstractmethod
     def _predict(self, table: pl.DataFrame, unknown_categories: Treatment) -> pl.DataFrame: ...
 
 
@@ -166,6 +171,9 @@ class _RegressionModel(TableModel):
             "model.json": _to_json(self._description | {"coefficients": self._coefficients.tolist(), "output": next(iter(self.outputs))})
         }
 
+    def made_up_values(self) -> dict[str, Sequence[Any]]:
+        return values_for_formula(self._description)
+
     def _predict(self, table: pl.DataFrame, unknown_categories: Treatment) -> pl.DataFrame:
         import polars as pl
 
@@ -188,6 +196,9 @@ class _EncodedModel(TableModel):
 
     def describe_gaps(self, table: pl.DataFrame) -> list[str]:
         return self._description.describe_gaps(table)
+
+    def made_up_values(self) -> dict[str, Sequence[Any]]:
+        return values_for_encoding(self._description)
 
     def _describe_column(self, name: str) -> str:
         description = self._description

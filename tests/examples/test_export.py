@@ -1,6 +1,8 @@
 """An exported model predicts what its run does, from the sites' raw files, in an environment with only its requirements.txt."""
 
+import os
 import subprocess
+import sys
 import venv
 
 import numpy as np
@@ -37,6 +39,26 @@ def test_exported_models_predict_the_same_without_fedcore(kind, tmp_path):
     for table, named in (draw_table(0).drop("dose"), b'"dose"'), (draw_table(0).with_columns(ward=pl.lit("Bern")), b"Bern"):
         table.write_csv(tmp_path / "wrong.csv")
         assert named in python(f"{names[0]}/predict.py", "wrong.csv", code=2)
+
+
+@pytest.mark.linux
+def test_an_older_xgboost_predicts_the_same_or_is_refused(tmp_path):
+    venv.create(tmp_path / "venv", with_pip=True, symlinks=True)
+    install = [tmp_path / "venv/bin/pip", "install", "--no-compile", "--no-deps", "--target", tmp_path / "older", "xgboost-cpu==3.0.5"]
+    subprocess.run(install, check=True)
+    files = write_sites(tmp_path)
+
+    def predict(name):
+        export_model(train(name, files), tmp_path / name)
+        environment = os.environ | {"PYTHONPATH": str(tmp_path / "older")}
+        return subprocess.run([sys.executable, tmp_path / name / "predict.py", files[0]], env=environment, capture_output=True)
+
+    for name in "boosting-binary", "boosting-regression":
+        expected = load_model(train(name, files)).predict(read_table(files[0]))
+        np.testing.assert_allclose(pl.read_csv(predict(name).stdout).drop("row"), expected, rtol=0, atol=1e-5)
+    refused = predict("boosting-multiclass")  # it cannot read an intercept for each class
+    assert (refused.returncode, refused.stdout) == (1, b"")
+    assert b"wrong predictions" in refused.stderr
 
 
 def test_the_network_template_learns(run_template, tmp_path):

@@ -18,9 +18,13 @@ from sklearn.metrics import log_loss, mean_squared_error
 from typer.main import get_command
 
 from fedcore.cli.main import app
+from fedcore.models import regression
 from fedcore.prediction import load_model
+from fedcore.prediction.made_up_rows import make_check
+from fedcore.prediction.self_check import run_check
+from fedcore.strategy import run_in_process
 from fedcore.tables.encoding import ModelDescription
-from fedcore.tasks import read_table
+from fedcore.tasks import Context, read_table
 from support.table_models import MODELS, TARGETS, create_task, draw_table, train, write_sites
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -144,6 +148,50 @@ def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(f
     run_exported(folder, files[1], "-o", output)
     np.testing.assert_allclose(pl.read_parquet(output).drop("row"), load_model(path).predict(draw_table(1)), atol=1e-6)
     assert ("stratified by site" in (folder / "README.md").read_text()) == (name == "regression-cox")
+
+
+@pytest.mark.parametrize("name", ["regression-logistic", "boosting-multiclass"])
+def test_an_exported_script_refuses_a_model_that_is_read_differently(files, name, tmp_path):
+    fedcore("export", train(name, files), "-o", tmp_path / "model")
+    file = tmp_path / "model/model.json"
+    model = json.loads(file.read_text())
+    if name == "regression-logistic":
+        model["coefficients"][0] += 0.1
+    else:
+        model["learner"]["learner_model_param"]["base_score"] = "0.5"  # as XGBoost 3.0 reads a list of intercepts
+    file.write_text(json.dumps(model))
+    with pytest.raises(RuntimeError, match=r"wrong predictions.*requirements\.txt"):
+        run_exported(tmp_path / "model", files[0], "-o", tmp_path / "out.csv")
+    assert not (tmp_path / "out.csv").exists()
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_the_rows_that_check_an_export_do_not_depend_on_the_records(files, name, tmp_path):
+    other = tmp_path / "other.csv"
+    draw_table(7).with_columns(pl.col("age") / 2).write_csv(other)
+    first, second = (json.loads(make_check(load_model(train(name, tables)))) for tables in (files, [other]))
+    assert first["rows"] == second["rows"]
+    assert first["predictions"] != second["predictions"]
+    assert all(len(values) >= 5 for values in first["predictions"].values())
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [
+        "log(age - 29) + sqrt(6 - years)",
+        'I(ward %in% c("Zug", "a b")) + I(smoker == "true")',
+        'I(left - came) + I(came > "2021-01-01")',
+        "C(dose) + I(years * dose) + C(age > 60)",
+    ],
+)
+def test_rows_are_made_up_for_formulas_that_restrict_their_columns(files, terms, tmp_path):
+    parameters = {"model": "linear", "formula": f"score ~ {terms}"}
+    site = regression.task(Context(0, 1, 0, parameters, files[0]))
+    save_file(run_in_process(regression.strategy, [site], task_parameters=parameters).weights, tmp_path / "model.safetensors")
+    model = load_model(tmp_path / "model.safetensors")
+    check = make_check(model)
+    assert len(json.loads(check)["predictions"]["prediction"]) >= 5
+    run_check(model.predict, check)
 
 
 @pytest.mark.parametrize("objective", TARGETS)

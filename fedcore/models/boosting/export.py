@@ -44,6 +44,10 @@ def to_xgboost(weights: Weights) -> str:
         objective["name"], base = "binary:logistic", 1 / (1 + np.exp(-base))
     elif description.objective == "multiclass":
         objective = {"name": "multi:softprob", "softmax_multiclass_param": {"num_class": str(outputs)}}
+    # XGBoost before 3.1 silently takes 0.5 instead of a list, or of a number with more than the nine digits that a float32 needs.
+    base_score = ",".join(f"{value:.8E}" for value in base.astype(np.float32))
+    if outputs > 1:
+        base_score = f"[{base_score}]"
     model = {
         "cats": {"enc": [], "feature_segments": [], "sorted_idx": []},
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
@@ -60,7 +64,7 @@ def to_xgboost(weights: Weights) -> str:
         "feature_types": ["c" if name in categories else "float" for name in features],
         "gradient_booster": {"model": model, "name": "gbtree"},
         "learner_model_param": {
-            "base_score": f"[{','.join(f'{value:.9E}' for value in base)}]",
+            "base_score": base_score,
             "boost_from_average": "0",
             "num_class": str(outputs if outputs > 1 else 0),
             "num_feature": str(len(features)),
