@@ -17,6 +17,10 @@ from string import Template
 from fedcore.version import RELEASE
 
 DEFAULT = "numpy"
+TRAINERS_HINT = (
+    "A Hugging Face, Lightning or Keras script needs no template. Add `import fedcore`, and call `fedcore.federate(trainer)`, "
+    "or in Keras `fedcore.federate(model)`, before it trains. See docs/guides/scripts.md, and examples/scripts for whole scripts."
+)
 _NAME_CHARS = 45
 _FOLDER = Path(__file__).parent / "templates"
 _COPY_TABLES = (
@@ -48,9 +52,8 @@ def init(path: str, directory: Path, template: str = DEFAULT) -> int:
         return _refuse('the path is empty; use "." for the current directory', 2)
     known = templates()
     if template not in known:
-        return _refuse(
-            "\n  ".join([f'unknown template "{template}"; available templates:', *(f"{key:<16}{text}" for key, text in known.items())]), 2
-        )
+        listing = [f"  {name:<16}{description}" for name, description in known.items()]
+        return _refuse("\n".join([f'unknown template "{template}"; available templates:', *listing, TRAINERS_HINT]), 2)
     project = directory / path
     try:
         if project.exists() and not project.is_dir():

@@ -15,7 +15,7 @@ import typer
 from fedcore.cli.hints import ARGUMENTS, HintingCommand, HintingGroup
 from fedcore.cli.hub import app as hub_app
 from fedcore.cli.hub import reporting_errors, submit
-from fedcore.cli.init import DEFAULT, templates
+from fedcore.cli.init import DEFAULT, TRAINERS_HINT, templates
 from fedcore.cli.repeated_options import parse_assignments, parse_each
 from fedcore.cli.site import app as site_app
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
@@ -602,6 +602,7 @@ def validate(
 @_command(
     epilog="Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\nTemplates:\n\n"
     + "\n\n".join(f"[bold]{name}[/bold]  {text}" for name, text in templates().items())
+    + f"\n\n{TRAINERS_HINT}"
 )
 def init(
     *,

@@ -86,7 +86,7 @@ def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_nam
 
 @pytest.mark.slow
 def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, tmp_path):
-    fedcore("init study --template tables")
+    fedcore("init study --template network")
     fedcore("run study --run-dir fit --no-report")
     with evaluation_project(str(tmp_path / "fit"), None, best=False, ships=True) as project:
         assert not list(project.code.glob("*.csv"))

@@ -80,6 +80,8 @@ def test_an_unknown_template_is_refused_with_the_list_of_all(tmp_path, capsys):
     error = capsys.readouterr().err
     assert "numpy" in error.splitlines()[1]
     assert all(f"  {name} " in error for name in templates())
+    assert "Lightning or Keras script needs no template" in error
+    assert "fedcore.federate(model)" in error
     assert list(tmp_path.iterdir()) == []
 
 
@@ -127,7 +129,9 @@ def test_any_path_gives_a_valid_job(tmp_path, monkeypatch, path, name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("template", "modules"), [("numpy", {"task.py"}), ("tables", {"task.py"}), ("lora", {"train.py"}), ("glm", set())])
+@pytest.mark.parametrize(
+    ("template", "modules"), [("numpy", {"task.py"}), ("network", {"task.py"}), ("lora", {"train.py"}), ("glm", set())]
+)
 def test_pip_installs_the_code_of_a_project_and_none_of_its_data(tmp_path, template, modules):
     assert init("my project", tmp_path, template) == 0
     folder, target = tmp_path / "my project", tmp_path / "installed"

@@ -4,8 +4,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from fedcore.tasks import Context, Work
-
 # What the packages warn about is their own business.
 pytestmark = [pytest.mark.examples, pytest.mark.filterwarnings("default")]
 
@@ -44,28 +42,3 @@ def test_images_of_different_sizes_are_segmented(run_template, load_template, tr
     weights, sites = train_by_hand(module)
     check(run_template("segmentation"), weights)
     assert min(site.evaluate(weights).metrics["dice"] for site in sites) > 0.8
-
-
-def test_lightning_trains_the_mean_of_what_its_trainers_return(run_template, load_template, train_by_hand):
-    weights, sites = train_by_hand(load_template("lightning"))
-    check(run_template("lightning"), weights)
-    assert min(site.evaluate(weights).metrics["accuracy"] for site in sites) > 0.9
-
-
-def test_lightning_trains_parts_of_an_epoch(load_template):
-    site = load_template("lightning").task(Context(0, 3, 0))
-    for epochs, batches in ((0.25, 3), (1.5, 15)):
-        done = []
-        trained = site.train(site.initial_weights(0), Work(epochs, seed=0, round=1, report=done.append))
-        assert len(done) == batches
-        assert done[-1] == 1
-        assert 0 < trained.loss < 1
-    stopped = []
-    site.train(site.initial_weights(0), Work(1, seed=0, round=1, report=stopped.append, superseded=lambda: True))
-    assert len(stopped) == 1
-
-
-def test_keras_trains_the_mean_of_its_models(run_template, load_template, train_by_hand):
-    weights, sites = train_by_hand(load_template("keras"))
-    check(run_template("keras"), weights)
-    assert min(site.evaluate(weights).metrics["accuracy"] for site in sites) > 0.9

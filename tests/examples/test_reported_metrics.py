@@ -18,7 +18,7 @@ pytestmark = pytest.mark.examples
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 WITHOUT_EVALUATION = {"cox", "glm", "median", "scaffold", "statistics"}
-RUN_ELSEWHERE = {"keras", "lightning", "lora", "numpy", "personal-layers", "scikit-learn", "script", "segmentation", "tables"}
+RUN_ELSEWHERE = {"lora", "numpy", "personal-layers", "scikit-learn", "script", "segmentation"}
 
 
 @pytest.mark.parametrize("name", sorted(templates().keys() - WITHOUT_EVALUATION - RUN_ELSEWHERE))
