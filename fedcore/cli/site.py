@@ -440,7 +440,7 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
         while (chosen := steward.job(chosen.id)).trial is None or chosen.trial.at < began or chosen.trial.state == "running":
             if chosen.state == "ended" or chosen.trial_refused_at >= began:
                 raise ValueError(f"{job} cannot be tried: it is {chosen.state} ({chosen.why or 'its data is on devices'})")
-            if (unused := lock_file(state_dir / ".lock")) is not None:
+            if (unused := lock_file(steward.store.run_lock)) is not None:
                 os.close(unused)
                 raise ValueError("the trial will run when you start fedcore site run")
             time.sleep(_LOOK_SECONDS)
@@ -564,15 +564,18 @@ def report(state_dir: _StateDir = _STATE) -> None:
 
     Exit codes: 0 shown, 2 there is no comparison.
     """
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.reporting.views.terminal import align
     from fedcore.simulation.baselines.site_report import COMPARISON, SiteComparison
 
     with _reporting():
-        paths = sorted(state_dir.rglob(COMPARISON), key=lambda path: path.stat().st_mtime)
+        paths = [path for path in state_dir.rglob(COMPARISON) if GuardedPath.locate(path, state_dir).exists()]
+        paths.sort(key=lambda path: path.lstat().st_mtime)
         if not paths:
             raise ValueError(f"{state_dir} has no comparison; it is written at the end of a job with evaluation.baselines")
         for path in paths:
-            comparison, page = SiteComparison.model_validate_json(path.read_bytes()), path.with_suffix(".html")
+            comparison = SiteComparison.model_validate_json(GuardedPath.locate(path, state_dir).read_bytes())
+            page = path.with_suffix(".html")
             tables = [f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}" for table in comparison.tables()]
             print(
                 f"{comparison.site} after {count(comparison.rounds, 'round')} ({page if page.exists() else path})",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import read_ledger
@@ -38,7 +39,7 @@ def read_usage(state_dir: Path, name: str, dataset: SiteDataset, requests: Seque
         ledger = dataset.privacy.ledger or state_dir / f"{name}.ledger"
         try:
             if ledger.exists() or not ledger.parent.is_dir():  # a volume that is not mounted must not pass for an unspent budget
-                spent = compute_epsilon(read_ledger(ledger), dataset.privacy.delta)
+                spent = compute_epsilon(read_ledger(GuardedPath.locate(ledger, state_dir)), dataset.privacy.delta)
         except AccountingError as error:
             problem = str(error)
     return DatasetUsage(name, dataset, jobs, spent, problem)

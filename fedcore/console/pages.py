@@ -11,15 +11,17 @@ from urllib.parse import quote
 
 from aiohttp import web
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.console.access import POLICY, SANDBOX, results_key
 from fedcore.console.code import list_code
 from fedcore.console.datasets import read_usage
 from fedcore.console.receipt import ACTIONS, make_receipt, used_offers
 from fedcore.console.rendering import render
 from fedcore.console.request import JobRequest
-from fedcore.console.results import read_below, read_results
+from fedcore.console.results import read_results
 from fedcore.console.wording import ALWAYS_LEAVES, LEVELS
 from fedcore.protocol.run_files import RESULTS
+from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 from fedcore.sites.policy import read_policy
 from fedcore.sites.records import Decisions, SiteRecord
 from fedcore.sites.releases import PendingRelease, pending_releases
@@ -191,7 +193,8 @@ class Pages:
 
     def _result_file(self, fields: Fields) -> web.Response:
         try:
-            content = read_below(self._steward.state_dir, fields["job"], RESULTS, fields["name"])
+            file = GuardedPath(self._steward.state_dir) / fields["job"] / RESULTS / fields["name"]
+            content = file.read_bytes(MAX_UNPACKED_BYTES)
         except (OSError, ValueError):  # not for `problem`, whose links would give the secret to the holder of a results key
             raise web.HTTPNotFound from None
         return _untrusted_file(fields["name"], content, _SHOWN.get(Path(fields["name"]).suffix))

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import secrets
 import textwrap
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.text import count, first_names, one_line
 from fedcore.console.rendering import render, sentence, when
-from fedcore.console.results import open_below
 from fedcore.console.traffic import SiteTraffic
 from fedcore.console.wording import LEVELS, PlainTerms, describe_end
 from fedcore.reporting.html_page import size
@@ -52,7 +50,7 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
     terms = dict.fromkeys(one.spec_sha256 for one in offers)
     if approval is not None and approval.offer.spec_sha256 not in terms:  # nothing has run under it
         approval = None
-    traffic = _read_traffic(Path(site.audit), job.id)
+    traffic = _read_traffic(GuardedPath.locate(Path(site.audit), steward.state_dir), job.id)
     used = traffic
     use = approval.use if approval else job.use if job.offer.spec_sha256 in terms else None
     if not used.levels and use is not None:
@@ -105,25 +103,18 @@ def receipt_text(state_dir: Path, job_id: str) -> str:
 def write_receipt(state_dir: Path, job_id: str) -> Path:
     """Write a job's receipt into its folder as a self-contained page. Raise OSError, or ValueError if there is no such job."""
     steward = Steward(state_dir)
-    job_id, part = steward.job(job_id).id, f".{secrets.token_hex(8)}.part"
+    job_id = steward.job(job_id).id
     page = render("receipt_file.html.j2", receipt=make_receipt(steward, job_id))
-    (state_dir / job_id).mkdir(mode=0o700, exist_ok=True)
-    with open_below(state_dir, job_id) as folder:  # `write_atomically` would follow a link that a worker has left
-        try:
-            with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder), "wb") as file:
-                file.write(page.encode())
-            os.replace(part, RECEIPT, src_dir_fd=folder, dst_dir_fd=folder)
-        finally:
-            with suppress(FileNotFoundError):
-                os.unlink(part, dir_fd=folder)
+    folder = GuardedPath(state_dir) / job_id
+    folder.mkdir()
+    (folder / RECEIPT).write(page.encode())
     return state_dir / job_id / RECEIPT
 
 
-def _read_traffic(audit: Path, job_id: str) -> SiteTraffic:
+def _read_traffic(audit: GuardedPath, job_id: str) -> SiteTraffic:
     """Return no traffic at all if the log is damaged or is a pipe, rather than a part of it."""
     with suppress(OSError, LookupError, TypeError, AttributeError):
-        if audit.is_file():
-            return SiteTraffic.of(line for line in read_audit(audit) if line.get("id") == job_id)
+        return SiteTraffic.of(line for line in read_audit(audit) if line.get("id") == job_id)
     return SiteTraffic()
 
 

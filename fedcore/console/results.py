@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import stat
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.protocol.run_files import MODEL, RESULTS, STATE
 from fedcore.reporting.results import parse_table
-from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 from fedcore.simulation.baselines.site_report import COMPARISON, SiteComparison
 from fedcore.sites.job_folder import VALIDATION
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from fedcore.reporting.html_page import Table
 
 _MAX_TABLES, _MAX_TABLE_BYTES = 12, 2_000_000
@@ -38,50 +34,32 @@ class JobResults:
     model: Path | None = None
 
 
-@contextmanager
-def open_below(root: Path, *names: str) -> Iterator[int]:
-    """Yield a descriptor of a file or folder below ``root``. Raise OSError if it is missing, or if one of the names is a link."""
-    with ExitStack() as stack:
-        stack.callback(os.close, descriptor := os.open(root, os.O_RDONLY))
-        for name in names:
-            if name == ".." or "/" in name or "\0" in name:
-                raise FileNotFoundError(name)
-            stack.callback(os.close, descriptor := os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=descriptor))
-        yield descriptor
-
-
-def read_below(root: Path, *names: str, max_bytes: int = MAX_UNPACKED_BYTES) -> bytes:
-    """Return the content of a regular file. Raise OSError as `open_below` does, or if it is anything else or too large."""
-    with open_below(root, *names) as descriptor:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode) or status.st_size > max_bytes:
-            raise FileNotFoundError(names[-1])
-        return os.read(descriptor, status.st_size)
-
-
 def read_results(state_dir: Path, job_id: str) -> JobResults:
     """Return the results that have arrived. Whatever cannot be read is left out."""
-    results = JobResults(_list_files(state_dir, job_id, RESULTS))
+    folder = GuardedPath(state_dir) / job_id
+    results = JobResults(_list_files(folder / RESULTS))
     with suppress(OSError):
-        content = read_below(state_dir, job_id, VALIDATION, max_bytes=_MAX_TABLE_BYTES)
+        content = (folder / VALIDATION).read_bytes(_MAX_TABLE_BYTES)
         results.validation = parse_table(Path("result_on_your_records"), content)
     for name in [name for name in results.files if name.endswith(".csv")][:_MAX_TABLES]:
         with suppress(OSError):
-            if table := parse_table(Path(name), read_below(state_dir, job_id, RESULTS, name, max_bytes=_MAX_TABLE_BYTES)):
+            if table := parse_table(Path(name), (folder / RESULTS / name).read_bytes(_MAX_TABLE_BYTES)):
                 results.tables.append(table)
-    for path in sorted((state_dir / job_id / STATE).glob(f"*/{COMPARISON}")):
+    worker_folders = []
+    with suppress(OSError):
+        worker_folders = (folder / STATE).list_folders()
+    for worker_folder in worker_folders:
         with suppress(OSError, ValueError):
-            content = read_below(state_dir, *path.relative_to(state_dir).parts, max_bytes=_MAX_TABLE_BYTES)
-            comparison = SiteComparison.model_validate_json(content)
+            comparison = SiteComparison.model_validate_json((worker_folder / COMPARISON).read_bytes(_MAX_TABLE_BYTES))
             results.comparison += comparison.tables()
             results.notes += comparison.notes
-    if MODEL in _list_files(state_dir, job_id):
+    if MODEL in _list_files(folder):
         results.model = Path(job_id, MODEL)
     return results
 
 
-def _list_files(root: Path, *names: str) -> dict[str, int]:
-    with suppress(OSError), open_below(root, *names) as folder, os.scandir(folder) as entries:
-        files = [one for one in entries if one.is_file(follow_symlinks=False) and one.name.isprintable()]
-        return dict(sorted((one.name, one.stat(follow_symlinks=False).st_size) for one in files))
-    return {}
+def _list_files(folder: GuardedPath) -> dict[str, int]:
+    try:
+        return {name: size for name, size in folder.list_files().items() if name.isprintable()}
+    except OSError:
+        return {}

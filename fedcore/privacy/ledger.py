@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import BinaryIO
 
+    from fedcore._util.files.guarded_path import GuardedPath
+
 _LOCK_SECONDS = 300.0
 """Lock timeout. Each worker holds the lock while it computes an epsilon, which takes up to a few seconds."""
 
@@ -85,7 +87,7 @@ def open_ledger(path: Path) -> Iterator[Ledger]:
             yield Ledger(path, file)
 
 
-def read_ledger(path: Path) -> list[Charge]:
+def read_ledger(path: Path | GuardedPath) -> list[Charge]:
     """Return the charges without locking the ledger, oldest first.
 
     Raises
@@ -97,7 +99,7 @@ def read_ledger(path: Path) -> list[Charge]:
         return _parse(path, path.read_bytes())[0]
 
 
-def _parse(path: Path, content: bytes) -> tuple[list[Charge], int]:
+def _parse(path: Path | GuardedPath, content: bytes) -> tuple[list[Charge], int]:
     """Return the charges and their length in bytes. A truncated charge is ignored, because its training never started."""
     *lines, rest = content.split(b"\n")
     start, torn = b'{"sampling_rate":', rest.rstrip(b"\0")
@@ -123,7 +125,7 @@ def _parse_line(line: bytes) -> Charge:
 
 
 @contextmanager
-def _naming(path: Path) -> Iterator[None]:
+def _naming(path: Path | GuardedPath) -> Iterator[None]:
     try:
         yield
     except OSError as error:

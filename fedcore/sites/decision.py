@@ -6,6 +6,7 @@ import hashlib
 import json
 import math
 from collections import defaultdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore.sites.approved_files import describe_changes
@@ -17,8 +18,8 @@ from fedcore.tasks.project import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.sites.offers import CohortTerms, Offer
     from fedcore.sites.policy import Grant, Reveal, SitePolicy
     from fedcore.sites.records import Approval, CodeSource, Decisions, Entry, JobRecord, PooledData, Step
@@ -225,7 +226,7 @@ def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
     return accepted
 
 
-def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: Path) -> SitePolicy:
+def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath) -> SitePolicy:
     """Return the policy for the workers of one job. It allows exactly what was offered, so a coordinator cannot ask for more.
 
     With secure aggregation it names a roster in ``folder``, which the caller has to write.
@@ -250,7 +251,8 @@ def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: Path) -> Si
         ),
     }
     if cohort is not None:
-        exact |= {"roster": rule.roster or roster_file(folder, cohort), "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
+        roster = rule.roster or Path(str(roster_file(folder, cohort)))
+        exact |= {"roster": roster, "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
         exact |= {"members": "all"} if cohort.members(rule.members).everyone else {}
     datasets = {grant.name: grant.dataset.model_copy(update={"allow": grant.disclosure.level})}
     return policy.model_copy(
@@ -258,6 +260,6 @@ def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: Path) -> Si
     )
 
 
-def roster_file(folder: Path, cohort: CohortTerms) -> Path:
+def roster_file(folder: GuardedPath, cohort: CohortTerms) -> GuardedPath:
     """Return the roster's path. It contains a hash of the keys, so that a change of partners also changes the policy."""
     return folder / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"

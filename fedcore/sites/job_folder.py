@@ -5,28 +5,25 @@ from __future__ import annotations
 import csv
 import io
 import json
-import os
-import shutil
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.protocol.messages import UpdateReport
 from fedcore.protocol.run_files import MODEL, RESULTS
 from fedcore.reporting.intervals import name_method
-from fedcore.reporting.run_directory import write_json
-from fedcore.shipping.archive import unpack
+from fedcore.shipping.archive import read_archive
 from fedcore.sites.gate.audit import read_audit
 from fedcore.sites.offers import MAX_RESULTS_BYTES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.sites.records import JobRecord
 
 REPORT, RECEIPT = "report.json", "receipt.html"
@@ -36,43 +33,47 @@ EARLIER = "earlier"
 """Has a numbered folder with the model, the results and the report from before each continuation."""
 
 
-def read_restarts(folder: Path) -> int | None:
+def read_restarts(folder: GuardedPath) -> int | None:
     """Return `Offer.restarts` at the end of the job, or None if it has no report."""
-    try:
-        return int(json.loads((folder / REPORT).read_bytes()).get("coordinatorRestarts", 0))
-    except FileNotFoundError:
+    if not (folder / REPORT).exists():
         return None
-    except ValueError:
+    try:
+        return int(json.loads((folder / REPORT).read_bytes())["coordinatorRestarts"])
+    except (OSError, ValueError, LookupError, TypeError, OverflowError):  # workers can write anything there
         return 0
 
 
-def reopen_folder(folder: Path) -> None:
+def reopen_folder(folder: GuardedPath) -> None:
     """Set aside what a job that has ended has produced. If this is interrupted, the next call completes it."""
     if not (folder / REPORT).exists():
         return
     target = next(path for path in (folder / EARLIER / str(number) for number in count(1)) if not (path / REPORT).exists())
-    target.mkdir(parents=True, exist_ok=True)
+    target.mkdir()
     for name in MODEL, RESULTS, VALIDATION, REPORT:
         with suppress(FileNotFoundError):
             (folder / name).rename(target / name)
 
 
-def store_results(folder: Path, archive: bytes) -> None:
-    """Unpack a job's results durably, either all or none. Raise `ProjectError` if they are invalid or cannot be written."""
+def store_results(folder: GuardedPath, archive: bytes) -> None:
+    """Unpack a job's results durably, either all or none. Raise `ProjectError` if they are invalid, or OSError."""
+    files = read_archive(archive, None, MAX_RESULTS_BYTES)
     partial = folder / f".{RESULTS}"
-    shutil.rmtree(partial, ignore_errors=True)
-    unpack(archive, None, partial, MAX_RESULTS_BYTES)
-    for path in [path for path in partial.rglob("*") if path.is_file()]:
-        with path.open("rb") as file:
-            os.fchmod(file.fileno(), 0o600)
-            sync_file(file.fileno())
-    sync_directory(partial)
-    (folder / RECEIPT).unlink(missing_ok=True)  # it lists them
-    partial.rename(folder / RESULTS)
-    sync_directory(folder)
+    partial.discard()
+    try:
+        partial.mkdir()
+        for name, file in files.items():
+            path = partial
+            for part in name.split("/"):
+                path /= part
+            path.parent.mkdir()
+            path.write(file.content)
+        (folder / RECEIPT).unlink(missing_ok=True)  # it lists them
+        partial.rename(folder / RESULTS)
+    finally:
+        partial.discard()
 
 
-def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restarts: int) -> str:
+def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath, result: str, restarts: int) -> str:
     """Write what this site did in a job that has ended. Return why its last request failed, or an empty string."""
     offer, model = job.runs[-1], folder / MODEL
     updates: list[dict[str, Any]] = []
@@ -88,7 +89,9 @@ def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restart
                 joined = line
             case "asked" | "failed":
                 failure = line.get("problem", "")
-    kept = {"file": MODEL, "bytes": model.stat().st_size, "sha256": hash_file(model)} if model.exists() else None
+    folder.mkdir()
+    model_bytes = folder.list_files().get(MODEL)
+    kept = None if model_bytes is None else {"file": MODEL, "bytes": model_bytes, "sha256": hash_file(model)}
     report = {
         "job": offer.name,
         "hub": job.hub.url,
@@ -105,11 +108,10 @@ def write_report(folder: Path, job: JobRecord, audit: Path, result: str, restart
         "model": kept,
         "updates": [{name: value for name, value in line.items() if name not in {"event", "job", "id"}} for line in updates],
     }
-    folder.mkdir(mode=0o700, exist_ok=True)
     if offer.evaluate_only and (sent := [line["report"] for line in updates if line.get("report", {}).get("metrics")]):
         with suppress(ValueError):  # workers write the audit log
-            write_atomically(folder / VALIDATION, _format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})), 0o600)
-    write_json(folder / REPORT, report)
+            (folder / VALIDATION).write(_format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})).encode())
+    (folder / REPORT).write(f"{json.dumps(report, indent=1, ensure_ascii=False)}\n".encode())
     return failure
 
 

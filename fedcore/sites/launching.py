@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore._util.files.sync import write_atomically
 from fedcore.supervision.processes import COMMAND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.sites.records import JobRecord, SiteStore
     from fedcore.supervision.monitor import ProcessMonitor
 
@@ -24,7 +24,7 @@ class SiteProcesses:
         self.monitor, self._store = monitor, store
 
     def start(
-        self, job: JobRecord, name: str, arguments: Sequence[str], folder: Path, launcher: Sequence[str], *, tether: bool = False
+        self, job: JobRecord, name: str, arguments: Sequence[str], folder: GuardedPath, launcher: Sequence[str], *, tether: bool = False
     ) -> None:
         """Start ``fedcore ARGUMENTS`` with its files in ``folder``, or raise OSError. Set ``tether`` unless it watches the lifeline."""
         termination = folder / f"{name}.end"
@@ -32,8 +32,9 @@ class SiteProcesses:
         if data := os.environ.get("FEDCORE_DATA"):
             variables["FEDCORE_DATA"] = str(Path(data).absolute())
         if job.source == "hub":  # `fedcore unpack` verifies the digest, and changes into the new folder
-            (parts := folder / "archive").mkdir(exist_ok=True)
-            write_atomically(parts / "part-0", self._store.archive(job.code_sha256).read_bytes())
+            parts = folder / "archive"
+            parts.mkdir()
+            (parts / "part-0").write(self._store.archive(job.code_sha256).read_bytes())
             arguments = ["unpack", f"--parts={parts}", f"--sha256={job.code_sha256}", f"--into={folder / name}", "--", *arguments]
         if launcher:  # it may drop the environment, and its Python may be another than this one
             settings = [f"{key}={value}" for key, value in {**variables, "FEDCORE_TERMINATION_FILE": termination}.items()]

@@ -10,6 +10,7 @@ from fedcore.client.exit_status import EXIT_DISK_FULL, ExitReason, PublicCause
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.supervision.supervisor import Exited
 
 
@@ -22,14 +23,14 @@ class PauseReason(NamedTuple):
     """The details, which stay at the site."""
 
     @classmethod
-    def of_write(cls, error: OSError, path: Path, cause: PublicCause) -> PauseReason:
+    def of_write(cls, error: OSError, path: Path | GuardedPath, cause: PublicCause) -> PauseReason:
         """Return the reason for a file that cannot be written. ``cause`` applies unless the disk is full."""
         return cls(
             PublicCause.DISK_FULL if error.errno in NO_SPACE else cause, f"cannot write to {error.filename or path}: {error.strerror}"
         )
 
     @classmethod
-    def of_exit(cls, exited: Exited, log: Path) -> PauseReason:
+    def of_exit(cls, exited: Exited, log: GuardedPath) -> PauseReason:
         """Return the reason for a worker that has failed."""
         if exited.exit_code == EXIT_DISK_FULL:
             public: str = PublicCause.DISK_FULL

@@ -277,6 +277,8 @@ class SiteStore:
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / PRIVATE
         self._jobs, self._decisions = self.folder / "jobs.json", self.folder / "decisions.json"
+        self.run_lock = self.folder / ".run.lock"
+        """Held by ``fedcore site run``."""
         self._stale = self.folder / "jobs.stale"
         """Exists while the jobs cannot be updated. It is empty, so it can be created on a full disk."""
 

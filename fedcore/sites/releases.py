@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.sites.gate.audit import write_audit
+from fedcore.sites.gate.audit import guard_audit, write_audit
 from fedcore.sites.records import SiteStore
 from fedcore.sites.steward import check_name
 
@@ -36,7 +36,8 @@ class PendingRelease:
         if self.risks and not force:
             raise ValueError("the difference between the releases could reveal people's values; wait for more data, or accept that risk")
         if (site := SiteStore(self.state_dir).read_site()) is not None and site.audit:
-            write_audit(Path(site.audit), "approved", release=self.release.id, dataset=self.log.dataset, by=by, risks=self.risks)
+            audit = guard_audit(Path(site.audit), self.state_dir)
+            write_audit(audit, "approved", release=self.release.id, dataset=self.log.dataset, by=by, risks=self.risks)
         self.log.approve(self.release)
 
 
@@ -52,10 +53,13 @@ def release_approved(state_dir: Path, approval: Approval) -> None:
 
 
 def pending_releases(state_dir: Path) -> list[PendingRelease]:
-    """Return what the site's running workers wait for. Raise ValueError if a release log is damaged."""
+    """Return what the site's running workers wait for. Raise ValueError if a release log is damaged or cannot be read."""
     if not (state_dir / "releases").is_dir():
         return []
     from fedcore.tables.statistics.releases import ReleaseLog  # slow to import, and many sites have no tables
 
-    released = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
-    return [PendingRelease(state_dir, log, one, earlier) for log, earlier in released.items() for one in log.pending()]
+    try:
+        released = {log: log.released() for log in ReleaseLog.of_site(state_dir)}
+        return [PendingRelease(state_dir, log, one, earlier) for log, earlier in released.items() for one in log.pending()]
+    except OSError as error:
+        raise ValueError(f"cannot read the releases: {error}") from None

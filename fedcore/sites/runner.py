@@ -17,8 +17,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import fingerprint
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
-from fedcore._util.files.sync import append_durably, write_atomically
+from fedcore._util.files.sync import append_durably
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import ProcessOptions
 from fedcore._util.text import printable
@@ -27,7 +28,6 @@ from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, RESULTS, STATE
-from fedcore.reporting.run_directory import write_json
 from fedcore.shipping.errors import ProjectError
 from fedcore.sites.decision import (
     NO_HUB_CODE,
@@ -45,7 +45,7 @@ from fedcore.sites.decision import (
     narrow,
     roster_file,
 )
-from fedcore.sites.gate.audit import AUDIT, audit_time, read_audit, write_audit
+from fedcore.sites.gate.audit import AUDIT, audit_time, guard_audit, read_audit, write_audit
 from fedcore.sites.gate.hub import POLL_SECONDS, HubWatcher, WantedFile
 from fedcore.sites.job_code import JobCode
 from fedcore.sites.job_folder import RECEIPT, REPORT, read_restarts, reopen_folder, store_results, write_report
@@ -147,7 +147,7 @@ class _Job:
     """A job's record, and what does not have to survive a restart."""
 
     record: JobRecord
-    folder: Path
+    folder: GuardedPath
     offer: Offer
     """The latest offer, also after the job's end."""
     offered: bool = False
@@ -249,13 +249,15 @@ class SiteRunner:
     def __init__(self, settings: SiteSettings, write_receipt: Callable[[Path, str], object]) -> None:
         self._settings, self._write_receipt = settings, write_receipt
         self._directory = settings.state_dir.absolute()
+        self._shared = GuardedPath(self._directory)
+        """The state directory, to which the code of jobs can write. Only the store's folder can be hidden from it."""
         self._store = SiteStore(self._directory)
         self._policy_seen: Fingerprint = None
         self._policy: SitePolicy | None = None
         try:
             for folder in self._directory, self._store.folder:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = lock_file(self._directory / ".lock")
+            self._lock = lock_file(self._store.run_lock)
         except OSError as error:
             raise ValueError(f"--state-dir: {error.filename}: {error.strerror}") from None
         if self._lock is None:
@@ -264,7 +266,7 @@ class SiteRunner:
         self._watchers: dict[HubAddress, HubWatcher] = {}
         self._answers: dict[HubAddress, tuple[tuple[Offer, ...] | None, str]] = {}
         known = self._store.read_site() or SiteRecord(site=settings.site)
-        self._jobs = {one.id: _Job(one, self._directory / one.id, one.offer, restarts=one.offer.restarts) for one in known.jobs}
+        self._jobs = {one.id: _Job(one, self._shared / one.id, one.offer, restarts=one.offer.restarts) for one in known.jobs}
         self._decisions: dict[str, Decisions] | None = self._store.read_decisions()
         self._decisions_seen: object = None
         self._automatic = {(line["hub"], line["name"]): line for line in read_audit(self._store.folder / _AUTOMATIC)}
@@ -275,7 +277,7 @@ class SiteRunner:
         """The last error of each kind that was logged."""
         self._monitor = ProcessMonitor()
         self._code, self._processes = JobCode(self._store), SiteProcesses(self._monitor, self._store)
-        self._trials = Trials(self._processes, self._directory / "trials")
+        self._trials = Trials(self._processes, self._shared / "trials")
         for record in known.jobs:
             self._trials.cancel(record)
         self._read_policy()
@@ -413,9 +415,7 @@ class SiteRunner:
         self._code.expire()
         for name, offer in offered.items():
             if (job := self._jobs.get(name)) is None:
-                job = self._jobs[name] = _Job(
-                    JobRecord(id=name, hub=hub, offer=offer, offered_at=time.time()), self._directory / name, offer
-                )
+                job = self._jobs[name] = _Job(JobRecord(id=name, hub=hub, offer=offer, offered_at=time.time()), self._shared / name, offer)
             self._check_contested(job, offer)
             job.offer, job.record.hub = offer, hub
             self._reopen(job)
@@ -649,16 +649,16 @@ class SiteRunner:
     def _prepare(self, job: _Job) -> None:
         """Write the files that the workers of a job read, unless they are up to date."""
         folder, cohort = job.folder, job.offer.cohort
-        folder.mkdir(mode=0o700, exist_ok=True)
+        folder.mkdir()
         if job.grant is not None and is_automatic(job.grant, job.record) and (job.record.hub.key, job.offer.name) not in self._automatic:
             line = {"hub": job.record.hub.key, "name": job.offer.name, "id": job.id, "slots": job.offer.indexes}
             append_durably(self._store.folder / _AUTOMATIC, f"\n{json.dumps(line)}")
             self._automatic[job.record.hub.key, job.offer.name] = line
         if cohort is not None and not roster_file(folder, cohort).exists():
-            write_json(roster_file(folder, cohort), {str(index): key for index, key in cohort.roster.items()})
+            roster_file(folder, cohort).write(json.dumps(cohort.roster).encode())
         file = folder / "policy.json"
         if not file.exists() or file.read_bytes() != job.policy.encode():
-            write_atomically(file, job.policy)
+            file.write(job.policy.encode())
         if (record := job.record).continued:
             reopen_folder(folder)
         is_new = not record.runs or record.runs[-1].terms != job.offer.terms
@@ -740,7 +740,10 @@ class SiteRunner:
         from fedcore.privacy.errors import AccountingError
         from fedcore.privacy.ledger import read_ledger  # slow to import, and few jobs are private
 
-        path = job.grant.ledger(self._directory) or job.folder / STATE / f"{self._settings.site}.ledger"
+        if (ledger := job.grant.ledger(self._directory)) is None:
+            path = job.folder / STATE / f"{self._settings.site}.ledger"
+        else:
+            path = GuardedPath.locate(ledger, self._directory)
         try:
             rounds = [one.round for one in read_ledger(path) if (one.job, one.index, one.model) == (job.id, index, None)]
         except AccountingError:
@@ -750,8 +753,10 @@ class SiteRunner:
     # -- what the site keeps ---------------------------------------------------------------------------------------------------------------
 
     @property
-    def _audit(self) -> Path:
-        return self._policy.audit if self._policy is not None and self._policy.audit is not None else self._directory / AUDIT
+    def _audit(self) -> Path | GuardedPath:
+        if self._policy is None or self._policy.audit is None:
+            return self._shared / AUDIT
+        return guard_audit(self._policy.audit, self._directory)
 
     def _record(self, job: _Job, event: AuditEvent, **more: Any) -> None:
         self._unrecorded.append((event, {"at": audit_time(), "job": job.offer.name, "id": job.id, "hub": job.record.hub.url, **more}))
@@ -801,7 +806,7 @@ class SiteRunner:
         if job.record.state != "ended":
             if job.result and not job.running:
                 self._conclude(job)  # there was no room for its report when the job ended
-        elif job.record.started_at is not None and job.folder.is_dir() and not job.receipt_failed and not (job.folder / RECEIPT).exists():
+        elif job.record.started_at is not None and job.folder.exists() and not job.receipt_failed and not (job.folder / RECEIPT).exists():
             try:
                 self._write_receipt(self._directory, job.id)
             except Exception as error:  # noqa: BLE001 - it shows files from the hub, which must not stop the site
@@ -842,7 +847,7 @@ def _list_downloads(jobs: list[_Job]) -> Iterator[WantedFile]:
             yield WantedFile(job.id, "project", job.offer)
 
 
-def _read_error(log: Path, exited: Exited) -> str:
+def _read_error(log: GuardedPath, exited: Exited) -> str:
     """Return a worker's error with its details, which only the last line of its log has."""
     message = last_line(log).partition(" worker_ended ")[2].partition(" message=")[2]
     with suppress(ValueError):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import shutil
 import signal
 import time
 from contextlib import suppress
@@ -15,8 +14,7 @@ from fedcore.sites.records import Finding, TrialOutcome
 from fedcore.supervision.processes import last_line
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.sites.launching import SiteProcesses
     from fedcore.sites.policy import Grant, SitePolicy
     from fedcore.sites.records import JobRecord
@@ -35,7 +33,7 @@ _SLOW_SECONDS = 600.0
 class Trials:
     """The running trials. Each has a subfolder of ``folder``, which is deleted afterwards."""
 
-    def __init__(self, processes: SiteProcesses, folder: Path) -> None:
+    def __init__(self, processes: SiteProcesses, folder: GuardedPath) -> None:
         self._processes, self._folder = processes, folder
         self.running: dict[str, float] = {}
         """When each has started, in monotonic seconds, by the ID of its job."""
@@ -55,9 +53,10 @@ class Trials:
             return
         job.trial = TrialOutcome(state="running", subject=subject, at=max(time.time(), since))
         try:
-            folder.mkdir(mode=0o700, parents=True)
-            (folder / OFFER).write_text(job.offer.model_dump_json(), "utf-8")
-            (folder / POLICY).write_text(narrowed, "utf-8")
+            folder.discard()
+            folder.mkdir()
+            (folder / OFFER).write(job.offer.model_dump_json().encode())
+            (folder / POLICY).write(narrowed.encode())
             self._processes.start(job, TRIAL, ["site", "trial", str(folder)], folder, policy.launcher, tether=True)
         except OSError as error:
             self._end(job, _failed(f"The trial cannot start: {error}.", "Ask your administrator to check the site's disk."))
@@ -84,10 +83,10 @@ class Trials:
 
     def discard_folders(self) -> None:
         """Delete what interrupted trials have left."""
-        shutil.rmtree(self._folder, ignore_errors=True)
+        self._folder.discard()
 
     def _end(self, job: JobRecord, outcome: TrialOutcome) -> None:
-        shutil.rmtree(self._folder / job.id, ignore_errors=True)
+        (self._folder / job.id).discard()
         if job.trial is not None:
             job.trial = outcome.model_copy(update={"subject": job.trial.subject, "at": job.trial.at})
             job.error = " ".join(one.problem for one in outcome.errors)

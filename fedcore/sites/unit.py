@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
+from fedcore.sites.records import PRIVATE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SECRETS = "fedcore-site.env"
-"""File in the state directory with the variables that contain a password."""
+"""File with the variables that contain a password. It is in the private folder, because whoever writes it controls the service."""
 _PATH_LISTS = frozenset({"PATH", "PYTHONPATH", "LD_LIBRARY_PATH"})
 _KEPT = re.compile(
     r"(?i:(https?|all|no)_proxy)|FEDCORE_[A-Z0-9_]+|PATH|PYTHON(PATH|HOME|USERBASE|NOUSERSITE)|LD_LIBRARY_PATH|VIRTUAL_ENV|CONDA_PREFIX"
@@ -37,11 +38,12 @@ def make_unit(site: str, command: Sequence[str], environment: Mapping[str, str],
     kept = {name: _absolute(name, value) for name, value in sorted(environment.items()) if _KEPT.fullmatch(name)}
     secret = {name: value for name, value in kept.items() if _is_secret(name, value)}
     lines = [f"Environment={_quoted(f'{name}={value}')}" for name, value in kept.items() if name not in secret]
-    file = state_dir / SECRETS if secret else None
+    file = state_dir / PRIVATE / SECRETS if secret else None
     if file is not None:
         escaped = {name: re.sub(r'["\\$`]', r"\\\g<0>", value) for name, value in secret.items()}
         try:
-            state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for folder in state_dir, file.parent:
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomically(file, "".join(f'{name}="{value}"\n' for name, value in escaped.items()), 0o600)
         except OSError as error:
             raise ValueError(f"--state-dir: cannot write {file}: {error.strerror}") from None

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore._util.process.launcher import Launcher
     from fedcore.supervision.processes import Process
     from fedcore.supervision.supervisor import Exited
@@ -60,8 +61,8 @@ class ProcessMonitor:
         arguments: Sequence[str],
         variables: Mapping[str, str],
         *,
-        log: Path,
-        termination: Path,
+        log: Path | GuardedPath,
+        termination: Path | GuardedPath,
         descriptors: Mapping[str, int] | None = None,
         job: str = "",
     ) -> None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore._util.process.launcher import Child
 
 _MAIN = "fedcore.cli.main"
@@ -47,8 +48,8 @@ class Process:
 
     name: str
     child: Child
-    log: Path
-    termination: Path
+    log: Path | GuardedPath
+    termination: Path | GuardedPath
 
     @property
     def ended(self) -> bool:
@@ -73,7 +74,7 @@ class Process:
 
     def _exit_report(self) -> tuple[str, str, End | None, str]:
         try:
-            report = json.loads(self.termination.read_text("utf-8"))
+            report = json.loads(self.termination.read_bytes())
             reason, message = str(report.get("reason", "")), str(report.get("message", ""))[:_MESSAGE_CHARS]
             end = End(Phase(report["phase"]), EndReason(reason), message) if report.get("final") else None
         except (OSError, ValueError, AttributeError, KeyError):
@@ -86,8 +87,8 @@ def start_process(
     arguments: Sequence[str],
     environment: Mapping[str, str],
     *,
-    log: Path,
-    termination: Path,
+    log: Path | GuardedPath,
+    termination: Path | GuardedPath,
     descriptors: Mapping[str, int],
     launcher: Launcher | None = None,
 ) -> Process:
@@ -97,7 +98,7 @@ def start_process(
     return Process(name, child, log, termination)
 
 
-def last_line(log: Path) -> str:
+def last_line(log: Path | GuardedPath) -> str:
     """Return the last line of a log, without its beginning if it is long; empty if there is none."""
     try:
         with log.open("rb") as file:

@@ -111,7 +111,7 @@ def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, mo
     for name, value in given.items():
         monkeypatch.setenv(name, value)
     code, said = site("unit")
-    secrets = tmp_path / "site/fedcore-site.env"
+    secrets = tmp_path / "site/private/fedcore-site.env"
     assert code == 0
     assert set(said.splitlines()) >= {
         "Environment=HTTP_PROXY=http://proxy:3128",

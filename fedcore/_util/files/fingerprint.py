@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
+
 
 Fingerprint: TypeAlias = tuple[int, int, int] | None
 """None if the file does not exist."""
@@ -31,7 +33,7 @@ def strict_fingerprint(path: Path) -> tuple[int, ...] | None:
     return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
 
 
-def hash_file(path: Path) -> str:
+def hash_file(path: Path | GuardedPath) -> str:
     """Return the SHA-256 of a file in hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
+
 FORK_SERVER = "fedcore._util.process.fork_server"
 PRELOAD = "FEDCORE_PRELOAD"
 """Environment variable with the modules that the fork server imports, separated by spaces."""
@@ -55,7 +57,7 @@ class Command(NamedTuple):
     """A module with a function ``main``, which reads ``sys.argv``."""
     arguments: Sequence[str]
     environment: Mapping[str, str]
-    output: Path
+    output: Path | GuardedPath
     """File to which stdout and stderr are appended."""
     descriptors: Mapping[str, int]
     """File descriptors to pass on, by the environment variable that receives their number in the new process."""

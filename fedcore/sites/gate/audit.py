@@ -8,10 +8,12 @@ import os
 import stat
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.scratch import in_pieces
 from fedcore._util.files.sync import sync_file
 from fedcore.aggregation.tensors.request import REQUEST
@@ -19,7 +21,6 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
 AUDIT = "audit.jsonl"
 SMALL_BYTES = 8192
@@ -28,11 +29,23 @@ _Decision: TypeAlias = Literal["approved", "contested", "decided", "declined", "
 AuditEvent: TypeAlias = _Decision | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
 
 
-def write_audit(path: Path, event: AuditEvent, *, sync: bool = True, **more: Any) -> None:
+def guard_audit(path: Path, state_dir: Path) -> Path | GuardedPath:
+    """Return the audit log for use outside of a worker, which may have replaced it with a link. Devices such as /dev/stdout are trusted."""
+    if path.parent in {Path("/dev"), Path("/dev/fd")}:
+        return path
+    return GuardedPath.locate(path, state_dir)
+
+
+def write_audit(path: Path | GuardedPath, event: AuditEvent, *, sync: bool = True, **more: Any) -> None:
     """Add a line to an audit log. With ``sync``, wait until it and all earlier lines are on disk, or raise OSError."""
     line = json.dumps({"at": audit_time(), "event": event, **more})
-    is_file = path.is_file() or not path.exists()  # not a pipe or a terminal
-    with os.fdopen(os.open(path, (os.O_RDWR if is_file else os.O_WRONLY) | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
+    if isinstance(path, GuardedPath):
+        is_file = True
+        descriptor = path.open_descriptor(os.O_RDWR | os.O_APPEND | os.O_CREAT)
+    else:
+        is_file = path.is_file() or not path.exists()  # not a pipe or a terminal
+        descriptor = os.open(path, (os.O_RDWR if is_file else os.O_WRONLY) | os.O_APPEND | os.O_CREAT, 0o600)
+    with os.fdopen(descriptor, "ab") as file:
         status = os.fstat(file.fileno())
         if is_file and status.st_mode & stat.S_IRWXO and status.st_uid == os.geteuid():
             os.fchmod(file.fileno(), status.st_mode & ~stat.S_IRWXO)
@@ -43,7 +56,7 @@ def write_audit(path: Path, event: AuditEvent, *, sync: bool = True, **more: Any
             sync_file(file.fileno())
 
 
-def read_audit(path: Path) -> Iterator[dict[str, Any]]:
+def read_audit(path: Path | GuardedPath) -> Iterator[dict[str, Any]]:
     """Yield the lines of an audit log, if it exists."""
     with suppress(FileNotFoundError), path.open("rb") as file:
         for line in file:

@@ -20,8 +20,9 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict, ValidationError
 from xxhash import xxh3_64_intdigest
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
-from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.files.sync import sync_directory
 from fedcore.tables.categories import as_text
 from fedcore.tables.statistics.question import Question  # noqa: TC001 - pydantic reads the annotations
 from fedcore.tables.statistics.summary import OTHERS, Summary, has_value, identify_people
@@ -224,8 +225,8 @@ class ReleaseLog:
     """The folder ``releases/DATASET`` in a site's directory, with a file for each release."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
         self._site_dir = folder.parent.parent
+        self._folder = GuardedPath.locate(folder, self._site_dir)  # the site's steward uses it too, and jobs can write to it
         self.dataset = folder.name
 
     @classmethod
@@ -238,7 +239,10 @@ class ReleaseLog:
     @classmethod
     def of_site(cls, site_dir: Path) -> list[Self]:
         """Return the logs of all datasets of a site."""
-        return [cls(folder) for folder in sorted((site_dir / "releases").glob("*/"))]
+        releases = GuardedPath(site_dir) / "releases"
+        if not releases.exists():
+            return []
+        return [cls(site_dir / "releases" / folder.name) for folder in releases.list_folders()]
 
     def secret(self) -> bytes:
         """Return random bytes that stay the same, and never leave the site."""
@@ -258,7 +262,7 @@ class ReleaseLog:
             if not self._needs_approval(release):
                 self._write(released, release.model_dump_json())
                 return
-            self._write(released.with_suffix(_PENDING), release.model_dump_json())
+            self._write(self._folder / f"{name}{_PENDING}", release.model_dump_json())
             waiting = lock_file(self._folder / f".{name}.lock")
         try:
             log(f"this release differs from earlier ones, and is waiting for approval: fedcore site release --state-dir {self._site_dir}")
@@ -273,16 +277,16 @@ class ReleaseLog:
 
     def released(self) -> list[Release]:
         """Return the releases so far, oldest first. Raise ValueError if one of them is damaged."""
-        return sorted(map(_read, self._folder.glob(f"*{_RELEASED}")), key=lambda release: release.at)
+        return sorted(map(_read, self._list(_RELEASED)), key=lambda release: release.at)
 
     def pending(self) -> list[Release]:
         """Return the releases that a running worker waits for, oldest first. Raise ValueError if one of them is damaged."""
-        if not self._folder.is_dir():
+        if not self._folder.exists():
             return []
         releases = []
         with self._locked():
-            for file in self._folder.glob(f"*{_PENDING}"):
-                if (unused := lock_file(self._folder / f".{file.stem}.lock")) is None:
+            for file in self._list(_PENDING):
+                if (unused := lock_file(self._folder / f".{file.name.removesuffix(_PENDING)}.lock")) is None:
                     releases.append(_read(file))
                 else:
                     os.close(unused)
@@ -291,9 +295,9 @@ class ReleaseLog:
     def approve(self, release: Release) -> None:
         """Record a pending release, so that it may leave the site."""
         with self._locked():
-            write_atomically(self._folder / f"{release.id}{_RELEASED}", release.model_dump_json(), mode=0o600)
+            self._write(self._folder / f"{release.id}{_RELEASED}", release.model_dump_json())
             (self._folder / f"{release.id}{_PENDING}").unlink(missing_ok=True)
-            sync_directory(self._folder)
+            self._folder.sync()
 
     def _needs_approval(self, release: Release) -> bool:
         try:
@@ -302,16 +306,21 @@ class ReleaseLog:
             return True
         return bool(release.risks(earlier)) or (release.summary is not None and any(one.summary is not None for one in earlier))
 
-    def _write(self, file: Path, text: str) -> None:
-        write_atomically(file, text, mode=0o600)
-        for folder in self._folder, self._folder.parent, self._site_dir:
-            sync_directory(folder)
+    def _list(self, suffix: str) -> list[GuardedPath]:
+        if not self._folder.exists():
+            return []
+        return [self._folder / name for name in self._folder.list_files() if name.endswith(suffix)]
+
+    def _write(self, file: GuardedPath, text: str) -> None:
+        file.write(text.encode())
+        self._folder.parent.sync()  # the folders may be new
+        sync_directory(self._site_dir)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Keep the site's other processes out, so that two jobs cannot both make the first release."""
-        for folder in self._site_dir, self._folder.parent, self._folder:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._site_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._folder.mkdir()
         descriptor = lock_file(self._folder / ".lock", _LOCK_SECONDS)
         if descriptor is None:
             raise TimeoutError(f"another process has not released {self._folder}")
@@ -321,7 +330,7 @@ class ReleaseLog:
             os.close(descriptor)
 
 
-def _read(file: Path) -> Release:
+def _read(file: GuardedPath) -> Release:
     try:
         return Release.model_validate_json(file.read_bytes())
     except ValidationError:
