@@ -124,6 +124,8 @@ class WorkerOptions(ProcessOptions):
     """Whether the state directory is temporary and survives only restarts after a stall."""
     model_file: Path | None = None
     """Write the final model to this file when the job has ended."""
+    finish_only: bool = False
+    """For a site that was away when its job succeeded: download the final model and pass it to the task, without joining the job."""
     site_dir: Path | None = None
     """Directory that all jobs of a site share. It contains the privacy ledger and the release log of each dataset."""
     job_dir: Path | None = None
@@ -158,6 +160,8 @@ class WorkerOptions(ProcessOptions):
             raise ValueError(f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(given)}")
         if self.site and (self.token_file is not None or self.index is None or self.attempt != 1):
             raise ValueError("--site needs --index, and cannot be used with --token-file, which the site's key replaces, or with --attempt")
+        if self.finish_only and not self.site:
+            raise ValueError("--finish-only needs --site, because only sites can get the final model after the end of a job")
         if self.policy is not None and not self.job:
             raise ValueError("--policy needs --job, the name of the job in the policy")
         if self.policy is not None and self.state_dir is None:

@@ -139,7 +139,7 @@ class Api:
                 return await self._register(_parse(Hello.model_validate, hello), waiting)
             case "fedcore.challenge", [str(question)]:
                 return self._challenge(question)
-            case "fedcore.jobs" | "fedcore.project" | "fedcore.results", [str(token), *others]:
+            case "fedcore.jobs" | "fedcore.project" | "fedcore.results" | "fedcore.model", [str(token), *others]:
                 return await self._answer_site(method, token, *others)
             case "fedcore.next_task", [str(session), int() | float() as wait]:
                 return await self._ask(lambda ticket: msg.RequestTask(session, ticket, float(wait)), waiting)
@@ -167,13 +167,15 @@ class Api:
             raise RpcFaultError(FaultCode.BAD_REQUEST, "this coordinator was started without --token-key, so it cannot prove who it is")
         return asdict(self._challenger.challenge(question))
 
-    async def _answer_site(self, method: str, token: str, report: object = None) -> Any:
+    async def _answer_site(self, method: str, token: str, *others: Any) -> Any:
         if self._sites is None or self._challenger is None:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this server offers no jobs to sites")
         if method == "fedcore.jobs":
-            return self._sites.offer(self._challenger, token, _parse(SiteReport.model_validate, report))
+            return self._sites.offer(self._challenger, token, _parse(SiteReport.model_validate, others[0]))
         if method == "fedcore.project":
             return self._sites.project(self._challenger, token)
+        if method == "fedcore.model":
+            return await self._sites.model(self._challenger, token, *others)
         return await self._sites.results(self._challenger, token)
 
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from fedcore.engine.checkpoint import EngineState
     from fedcore.engine.driver import Driver
@@ -46,7 +46,6 @@ def build_engine(
     held: HeldSum | None = None,
     rollbacks: int = 0,
     curator: Curator | None = None,
-    kind: Callable[..., Engine] | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -74,8 +73,6 @@ def build_engine(
         How often the run has gone back to an earlier global model.
     curator : Curator, optional
         Required with client-level privacy. The aggregator must use the same one.
-    kind : callable, optional
-        Creates the engine from the arguments of `Engine`.
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
@@ -96,7 +93,7 @@ def build_engine(
             features.append(SampleRatio(state))
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
-    kind = kind or (EvaluationJob if spec.only_evaluates else Engine)
+    kind = EvaluationJob if spec.only_evaluates else Engine
     engine = kind(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
         state.is_request_outdated = is_request_outdated

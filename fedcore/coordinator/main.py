@@ -44,8 +44,7 @@ from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
-from fedcore.engine.delivery import Delivery
-from fedcore.engine.state import EndRequest
+from fedcore.engine.messages import JobEnd
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_create_key
 from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
@@ -110,11 +109,7 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, f"{options.run_dir}: cannot be used as a run directory: {error.strerror}")
     try:
         coordinator = Coordinator(options, certificate, make_view)
-        exit_code = asyncio.run(coordinator.run())
-        if coordinator.delivers_next:
-            same_ports = options.model_copy(update={**coordinator.ports, "tracker": (), "pushgateway": ""})
-            exit_code = asyncio.run(DeliveringCoordinator(same_ports, certificate, make_view).run())
-        return coordinator.exit(exit_code)
+        return coordinator.exit(asyncio.run(coordinator.run()))
     except InvalidJobError as error:
         return _refuse(options, "\n".join(str(problem) for problem in error.problems))
     except StartupError as error:
@@ -155,8 +150,6 @@ def _refuse(options: CoordinatorOptions, message: str, reason: str = "InvalidJob
 class Coordinator:
     """One job's coordinator."""
 
-    _AFTER_SIGNAL = "the run can be resumed from the last closed round"
-
     def __init__(
         self, options: CoordinatorOptions, certificate: ServerCertificate | None = None, make_view: MakeView | None = None
     ) -> None:
@@ -175,8 +168,6 @@ class Coordinator:
         self._ticked = time.monotonic()
         self.ports: dict[str, int] = {}
         """The ports that were bound, by the name of their option."""
-        self.delivers_next = False
-        """Whether the job has succeeded, and a `DeliveringCoordinator` should take over."""
 
     async def run(self) -> int:
         """Serve the job until it ends or a signal arrives, and return the exit code."""
@@ -204,15 +195,13 @@ class Coordinator:
 
     async def _run(self) -> int:
         if self._has_only_to_deliver():
-            self.delivers_next = True
+            await self._build_and_serve(self._build_ended)
             return 0
         if (exit_code := self._check_run_directory()) is not None:
             self.storage.commit_end()
             await self.storage.wait_for_results()
             return exit_code
-        exit_code, was_stopped = await self._build_and_serve()
-        self.delivers_next = exit_code == 0 and not was_stopped and self._has_only_to_deliver()
-        return exit_code
+        return await self._build_and_serve(self.build)
 
     @property
     def _delivery_seconds(self) -> float:
@@ -231,18 +220,18 @@ class Coordinator:
             return isinstance(error, RunCompleteError)
         return False
 
-    async def _build_and_serve(self) -> tuple[int, bool]:
-        """Build the runtime and serve the job. Return the exit code, and whether a signal arrived."""
+    async def _build_and_serve(self, build: Callable[[], tuple[Runtime, StoredVersion | None, Upload | None]]) -> int:
+        """Build the runtime and serve the job. Return the exit code."""
         options = self._options
         stopped = self._watch_signals()
         try:
             name_process(options.run_dir)
-            runtime, resumed, initial = self.build()
+            runtime, resumed, initial = build()
         except OSError as error:
             raise UnwritableError(f"{options.run_dir} cannot be written: {error}") from error
         self._runtime = runtime
         try:
-            return await self._serve(runtime, resumed, initial, stopped), stopped.done()
+            return await self._serve(runtime, resumed, initial, stopped)
         finally:
             self.storage.interrupt()
             runtime.stop()
@@ -302,8 +291,11 @@ class Coordinator:
             if has_ended:
                 if self._view is not None:
                     await self._view.part()
-                await self._hand_out_results(runtime, stopped)
+                await self._wait_for_sites(runtime, stopped, self._options.results_seconds)
                 await self._settle_metrics(runtime, exposition, stopped)
+                if not stopped.done() and self._has_only_to_deliver():
+                    self._announce_wait()
+                    await self._wait_for_sites(runtime, stopped, self._delivery_seconds, include_away=True)
             watcher.cancel()
             ticker.cancel()
         finally:
@@ -312,21 +304,23 @@ class Coordinator:
         if has_ended:
             return runtime.done.result()
         if stopped.done():
-            log_event("terminated", version=runtime.engine.version, message=self._AFTER_SIGNAL)
+            log_event("terminated", version=runtime.engine.version, message="the run can be resumed from the last closed round")
         return EXIT_TERMINATED
 
     async def _wait_for_end(self, runtime: Runtime) -> None:
         await asyncio.shield(runtime.done)
         await self.storage.wait_for_results()
 
-    @property
-    def _results_seconds(self) -> float:
-        return self._options.results_seconds
+    def _announce_wait(self) -> None:
+        run_dir = self._options.run_dir
+        awaited = sorted(find_undelivered(run_dir) | find_without_results(run_dir))
+        hint = "they get the final model and the results when they return; you can stop this process, and start it again later"
+        log_event("waiting_for_sites", sites=", ".join(awaited), seconds=self._delivery_seconds, message=hint)
 
-    async def _hand_out_results(self, runtime: Runtime, stopped: asyncio.Future[None]) -> None:
+    async def _wait_for_sites(self, runtime: Runtime, stopped: asyncio.Future[None], seconds: float, *, include_away: bool = False) -> None:
         """Wait for the sites to fetch the results. The final files list those that have not, so a crash in between loses nothing."""
         assert self._sites is not None
-        waiting = asyncio.create_task(self._sites.wait_for_sites(self._results_seconds))
+        waiting = asyncio.create_task(self._sites.wait_for_sites(seconds, include_away=include_away))
         await asyncio.wait((waiting, stopped), return_when=asyncio.FIRST_COMPLETED)
         waiting.cancel()
         if self._sites.has_delivered and runtime.engine.end is not None:
@@ -423,6 +417,28 @@ class Coordinator:
             aggregator = partial(StrategyAggregator, process, options.run_dir / RESULTS, seed_secret)
         parts = {"held": sums, "begin_mean": None if curator is None else curator.begin_mean, "aggregator": aggregator}
         return self._make_runtime(engine, versions, event_log, counters, **parts), resumed, initial
+
+    def _build_ended(self) -> tuple[Runtime, None, None]:
+        """Open the directory of a run that has succeeded, without changing its end."""
+        job, run_dir = self._input.job, self._options.run_dir
+        versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
+        final = versions.newest()
+        end = read_end(run_dir)
+        event_log = EventLog(run_dir, self._options.events_fd)
+        recovery = recover(RunState.of(event_log.past()), versions.damage, final, None)
+        lost = [event.problem for event in recovery.events if isinstance(event, RolledBack)]
+        if lost or final is None or end is None:
+            event_log.close()
+            raise StartupError(f"the final model cannot be delivered: {'; '.join(lost) or 'it is missing'}; restore it from a backup")
+        run_id = final.state["run_id"]
+        curator = open_curator(job, run_dir / LEDGER, run_id, final.version)
+        engine = build_engine(
+            job.spec, run_id, asyncio.get_running_loop().time(), saved=EngineState.model_validate(final.state), curator=curator
+        )
+        engine.restore_end(JobEnd(end.phase, EndReason(end.reason), end.message, exit_code=0))
+        self._trackers = read_trackers(())  # the job's trackers have heard of the end already
+        self.storage.commit_start()
+        return self._make_runtime(engine, versions, event_log, self._observe(engine, event_log)), None, None
 
     def _open_initial(self) -> Upload | None:
         task, options = self._input.job.spec.task, self._options
@@ -559,49 +575,3 @@ class Coordinator:
 
     async def _readyz(self, _request: PageRequest) -> HttpPage:
         return HttpPage("text/plain", b"ok\n")
-
-
-class DeliveringCoordinator(Coordinator):
-    """Serves the final model and the results of a job that has succeeded to the sites that were away; see `fedcore.engine.delivery`."""
-
-    _AFTER_SIGNAL = "the job has succeeded; start the coordinator again for the sites that still lack the final model"
-
-    _until = 0.0
-
-    @property
-    def _results_seconds(self) -> float:
-        return max(self._until - time.monotonic(), self._options.results_seconds)
-
-    async def _run(self) -> int:
-        self._until = time.monotonic() + self._delivery_seconds
-        await self._build_and_serve()
-        return 0
-
-    def build(self) -> tuple[Runtime, StoredVersion | None, Upload | None]:
-        """Open the run directory without changing the run's end."""
-        job, run_dir = self._input.job, self._options.run_dir
-        versions = self.storage.checkpoints(job.spec.coordinator.checkpoint.keep)
-        final, end, sites = versions.newest(), read_end(run_dir), find_undelivered(run_dir)
-        event_log = EventLog(run_dir, self._options.events_fd)
-        lost = [
-            event.problem
-            for event in recover(RunState.of(event_log.past()), versions.damage, final, None).events
-            if isinstance(event, RolledBack)
-        ]
-        if lost or final is None or end is None:
-            event_log.close()
-            raise StartupError(f"the final model cannot be delivered: {'; '.join(lost) or 'it is missing'}; restore it from a backup")
-        run_id, ending = final.state["run_id"], EndRequest(EndReason(end.reason), end.message)
-        engine = build_engine(
-            job.spec,
-            run_id,
-            asyncio.get_running_loop().time(),
-            saved=EngineState.model_validate(final.state),
-            curator=open_curator(job, run_dir / LEDGER, run_id, final.version),
-            kind=partial(Delivery, sites=sites, end=ending, seconds=self._delivery_seconds),
-        )
-        self.storage.commit_start()
-        hint = "they get the final model and the results when they return; you can stop this process, and start it again later"
-        awaited = sorted(sites | find_without_results(run_dir))
-        log_event("waiting_for_sites", sites=", ".join(awaited), seconds=self._delivery_seconds, message=hint)
-        return self._make_runtime(engine, versions, event_log, self._observe(engine, event_log)), None, None

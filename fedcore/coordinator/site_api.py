@@ -1,4 +1,7 @@
-"""Handles the calls of ``fedcore site run``: reports, offers, the project and the results. See `fedcore.sites.offers`."""
+"""Handles the calls of ``fedcore site run``: reports, offers, the project, the results and the final model.
+
+See `fedcore.sites.offers`.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,18 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.process.log import log_event
+from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.text import one_line
 from fedcore.engine import messages as msg
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.events import ResultsDelivered, ResultsPromised, RunStarted
+from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPromised, RunStarted
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, worker_name
 from fedcore.reporting.run_directory import find_undelivered, find_without_results, read_events
 from fedcore.sites.code_reports import CodeReports
-from fedcore.sites.offers import Offer, sign_offers, sign_results
+from fedcore.sites.final_model import FinalModel
+from fedcore.sites.offers import DELIVERING, Offer, sign_offers, sign_results
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -67,7 +71,7 @@ class SiteApi:
         self.contested: Counter[str] = Counter()
         """For each site, the number of registrations with its key that were refused because another process holds the slot."""
         self.has_delivered = False
-        """Whether a site has confirmed the results to this process."""
+        """Whether a site has confirmed the results or the final model to this process."""
 
     def offer(self, hub: Challenger, token: str, report: SiteReport) -> dict[str, Any]:
         """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
@@ -82,7 +86,7 @@ class SiteApi:
             code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
             submitted=self._submitted,
             pending=tuple(one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}),
-            phase=str(engine.phase_for(site.name)),
+            phase=DELIVERING if self._lacks_model(site.name) else str(engine.phase),
             restarts=self._runtime.event_log.resume,
             contested=self.contested[site.name],
         )
@@ -114,18 +118,35 @@ class SiteApi:
         self._fetched.add(site.name)
         return sign_results(hub, token, self._results)
 
-    async def wait_for_sites(self, seconds: float) -> None:
-        """After the end, wait until the sites have confirmed the results, except those that are known to be away."""
-        if not (seconds > 0 and self._admitted and self._owed):
+    async def model(self, hub: Challenger, token: str, index: int, part: int) -> dict[str, Any]:
+        """Return a signed part of the final model to a site that was away at the end."""
+        site = self._identify(hub, token)
+        if not await self._runtime.confirm_end():
+            raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
+        if not self._lacks_model(site.name):
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
+        try:
+            return self._final_model.sign_part(hub, token, self._runtime.engine.spec, site, index=index, part=part)
+        except (OSError, ValueError) as error:
+            log_repeated("model_unreadable", site.name, error=str(error))
+            raise RpcFaultError(FaultCode.BUSY, "the final model cannot be read at the moment") from None
+
+    async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
+        """After the end, wait until the sites have confirmed the results. Those that were away count only with ``include_away``."""
+        if seconds <= 0 or not self._admitted:
             return
-        away, since = find_undelivered(self._run_dir), self._runtime.now() - _AWAY_SECONDS
-        if self._runtime.engine.phase is not Phase.SUCCEEDED:
-            away |= {name for name in self._owed if self._heard.get(name, since) <= since}
+        away = set() if include_away else self._find_away()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while any(site.name in self._owed - away for site in self._admitted):
+                while any(site.name in (self._owed | self._undelivered) - away for site in self._admitted):
                     self._polled.clear()
                     await self._polled.wait()
+
+    def _find_away(self) -> set[str]:
+        if self._runtime.engine.phase is Phase.SUCCEEDED:
+            return set(self._undelivered)
+        since = self._runtime.now() - _AWAY_SECONDS
+        return {name for name in self._owed if self._heard.get(name, since) <= since}
 
     def recheck(self) -> None:
         """Make `wait_for_sites` notice a change of the job's sites."""
@@ -144,6 +165,18 @@ class SiteApi:
         """The sites that have yet to confirm the results. Read it only after the end."""
         return find_without_results(self._run_dir)
 
+    @cached_property
+    def _undelivered(self) -> set[str]:
+        """The sites that have yet to confirm the final model. Read it only after the end."""
+        return find_undelivered(self._run_dir)
+
+    @cached_property
+    def _final_model(self) -> FinalModel:
+        return FinalModel(self._run_dir)
+
+    def _lacks_model(self, site: str) -> bool:
+        return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
+
     def _identify(self, hub: Challenger, token: str) -> Site:
         site = next((one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None)
         if site is None:
@@ -161,21 +194,29 @@ class SiteApi:
     def _is_served(self, site: str) -> bool:
         if self._runtime.engine.phase is Phase.FAILED and site in self._fetched:
             return True  # the site expects a model until its hub reports the failure, and a gateway does that only after our exit
-        return self._state(site) in _SETTLED and site not in find_undelivered(self._run_dir)
+        return self._state(site) in _SETTLED and not self._lacks_model(site)
 
     def _take_report(self, site: Site, report: SiteReport) -> None:
         runtime, before = self._runtime, self._reports.get(site.name)
         self._reports[site.name], self._heard[site.name] = report, runtime.now()
         state = self._state(site.name)
+        workers = [worker_name(index) for index in sorted(site.slots)]
         if runtime.engine.phase not in {Phase.SUCCEEDED, Phase.FAILED}:
             if before is None and self._promises_results:
-                runtime.carry_out([ResultsPromised(site=site.name, workers=[worker_name(index) for index in sorted(site.slots)])])
+                runtime.carry_out([ResultsPromised(site=site.name, workers=workers)])
             if report != before:
                 reason = self._own(report.refused) or _REASONS.get(state, "")
                 log_event("site", name=site.name, version=report.version, refuses=reason or None)
                 runtime.handle(msg.ReportSite(site.name, reason, self._own(report.notes)))
-        elif site.name in self._owed and self._is_served(site.name):
+            return
+        if state == "done" and self._lacks_model(site.name):
+            self._undelivered.discard(site.name)
+            self._record_delivery(ModelDelivered(site=site.name, workers=workers))
+        if site.name in self._owed and self._is_served(site.name):
             self._owed.discard(site.name)
-            self.has_delivered = True
-            runtime.carry_out([ResultsDelivered(site=site.name)])
-            self._polled.set()
+            self._record_delivery(ResultsDelivered(site=site.name))
+
+    def _record_delivery(self, event: ModelDelivered | ResultsDelivered) -> None:
+        self.has_delivered = True
+        self._runtime.carry_out([event])
+        self._polled.set()

@@ -61,10 +61,6 @@ class Driver(ABC):
             return Phase.STARTING
         return Phase.RUNNING if self.quorum.met else Phase.DEGRADED
 
-    def phase_for(self, site: str) -> Phase:  # noqa: ARG002 - for subclasses
-        """Return the phase to report to a site."""
-        return self.phase
-
     @property
     def spec(self) -> Spec:
         """The current spec."""

@@ -81,6 +81,8 @@ class Engine(Driver):
 
     def start(self, now: float) -> list[msg.Effect]:
         """Return the first effects. After a restart, continue without waiting for the workers if possible."""
+        if self.end is not None:  # see `restore_end`
+            return [self.end, msg.Shutdown()]
         dispatcher = self.dispatcher
         if self._is_trained:
             self._begin_final(TaskKind.EVALUATE, now)
@@ -288,6 +290,11 @@ class Engine(Driver):
             retained=sorted({version for feature in self.dispatcher.features for version in feature.retained()}),
         ).to_json()
         return saved | {name: value for feature in self.dispatcher.features for name, value in feature.save().items()}
+
+    def restore_end(self, end: msg.JobEnd) -> None:
+        """Take over the end that an earlier coordinator has recorded, before `start`. The engine then only refuses workers."""
+        self.state.enter(Stage.ENDED)
+        self.state.end = end
 
     def restore(self, saved: EngineState, now: float, lost_seconds: float = 0.0, evaluations: Sequence[VersionEvaluated] = ()) -> None:
         """Resume from a checkpoint, before `start`.

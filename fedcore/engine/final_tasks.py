@@ -50,8 +50,6 @@ class FinalTasks:
         """Metrics from the round protocol's exchange, by index. They are aggregates, and say nothing about a single worker."""
         self.unfinished: dict[int, str] = {}
         """Why a worker's ``finish`` task failed, by index."""
-        self.stop_reason = ""
-        """If set, a worker that has answered is told to stop for this reason, instead of waiting for the others."""
 
     def begin(self, kind: TaskKind, indexes: Iterable[int], now: float) -> None:
         """Order these workers to evaluate the current global model, or to finish with it."""
@@ -87,8 +85,6 @@ class FinalTasks:
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the order for a worker that asks for a task, or None if it has nothing to do."""
         state = self._state
-        if self.stop_reason and worker.index not in self.away:
-            return TaskOrder(kind=TaskKind.STOP, reason=self.stop_reason)
         if worker.index not in self._pending:
             return None
         if self._protocol.members is not None:

@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import copy
 import os
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import BaseModel, ValidationError
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
-from fedcore._util.process.log import log_failure
+from fedcore._util.process.log import log_event, log_failure
+from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.hub.directory import HubDirectory
 from fedcore.local.event_tail import EventTail
 from fedcore.local.runner import end_event
-from fedcore.protocol.run_files import EVENTS, SUMMARY
+from fedcore.protocol.events import ModelDelivered
+from fedcore.protocol.run_files import EVENTS, SUMMARY, worker_name
 from fedcore.reporting.run_directory import (
+    RunDirectoryLockedError,
     RunMismatchError,
     check_same_run,
+    find_undelivered,
     lock_run_dir,
     publish_best_version,
     publish_newest_version,
@@ -41,7 +45,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.reporting.summary import End
-    from fedcore.spec import FederatedJob
+    from fedcore.spec import FederatedJob, Site
 
 
 class HubJobRequest(Model):
@@ -191,6 +195,18 @@ class HubJob:
                 except Exception as error:  # noqa: BLE001 - the job has ended all the same, and `fedcore report` can try again
                     log_failure("report_failed", error, job=self.id)
         return state
+
+    def record_delivery(self, name: str, site: Site) -> None:
+        """Add to the event log and the summary that a site has confirmed the final model. Errors are only logged."""
+        try:
+            with self._locked():
+                if site.name not in find_undelivered(self.path):  # the job has been resumed meanwhile
+                    return
+                with closing(EventLog(self.path)) as event_log:
+                    event_log.append(ModelDelivered(site=site.name, workers=[worker_name(index) for index in sorted(site.slots)]))
+                write_json(self.path / SUMMARY, read_summary(self.path) | {"job": name})
+        except (OSError, RunDirectoryLockedError) as error:
+            log_event("delivery_not_recorded", at="warning", job=self.id, site=site.name, error=str(error))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

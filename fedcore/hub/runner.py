@@ -27,12 +27,15 @@ from fedcore.local.event_tail import EventTail
 from fedcore.local.ports import LOOPBACK
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key
+from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import Listening
+from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import JOB_INPUT, LOGS, worker_name
 from fedcore.reporting.run_directory import RunDirectoryLockedError, count_continuations, find_undelivered, read_end, write_json
 from fedcore.reporting.summary import End
 from fedcore.sites.code_reports import CodeReports
+from fedcore.sites.final_model import FinalModel
 from fedcore.sites.offers import DELIVERING, MAX_JOBS, Offer
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor
@@ -46,7 +49,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.progress import Progress
     from fedcore.reporting.run_state import RunState
     from fedcore.sites.offers import SiteReport
-    from fedcore.spec import FederatedJob, Spec
+    from fedcore.spec import FederatedJob, Site, Spec
     from fedcore.supervision.supervisor import Exited
 
 AWAY_SECONDS = 30.0
@@ -57,7 +60,6 @@ STALLED_SECONDS = 600.0
 """Likewise if they are ready, but their workers are missing. It doubles each time, because they may be loading a large dataset."""
 _NOTES_SECONDS = 7 * 86_400.0
 """How long a failed job stays on offer, so that stewards can release their errors."""
-_DELIVERY_SECONDS = 86_400
 _RETRY_SECONDS = 5.0
 _KILL_SECONDS = 20.0
 _STOPPED = End(Phase.FAILED, EndReason.INTERRUPTED, "the organizer has stopped the job")
@@ -93,6 +95,7 @@ class ServedJob:
     code: CodeReports = field(default_factory=CodeReports)
     process: CoordinatorProcess | None = None
     conclusion: Future[RunState] | None = None
+    final_model: FinalModel | None = None
     crashes: int = 0
     failure: End | None = None
     not_before: float = -math.inf
@@ -167,6 +170,21 @@ class HubRunner:
             log_event("site", name=site, job=job.folder.id, state=state, why=answer.reason or None, note=note or None)
         if site in status.undelivered and state in {"done", "declined"}:
             status.undelivered.remove(site)
+            if state == "done":
+                self._writer.submit(job.folder.record_delivery, job.parsed.name, self._find_site(job, site))
+
+    def sign_model(self, job: ServedJob, site: str, token: str, index: int, part: int) -> dict[str, Any]:
+        """Return a signed part of the final model to an authenticated site that is owed it. Raise `RpcFaultError` or OSError otherwise."""
+        if site not in job.status.undelivered or job.is_resumed:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
+        try:
+            job.final_model = job.final_model or FinalModel(job.folder.path)
+        except ValueError as error:
+            raise OSError(str(error)) from None
+        return job.final_model.sign_part(job.challenger, token, self._spec(job), self._find_site(job, site), index=index, part=part)
+
+    def _find_site(self, job: ServedJob, name: str) -> Site:
+        return next(site for site in job.parsed.spec.workers.sites if site.name == name)
 
     def _offer(self, job: ServedJob, site: str, report: SiteReport) -> Offer:
         spec, request, status = self._spec(job), job.request, job.status
@@ -319,6 +337,7 @@ class HubRunner:
             if job.request.continuations > count_continuations(job.folder.path):
                 job.folder.reopen(job.request.continuations)
             job.is_over, job.failure, job.crashes = read_end(job.folder.path) is not None, None, 0
+            job.final_model = None
             job.status = HubJobStatus(continuations=job.request.continuations, since=time.time())
         elif not job.is_open and not job.status.has_ended:
             job.conclusion = self._writer.submit(job.folder.conclude, job.parsed.name, _STOPPED if job.request.stopped else job.failure)
@@ -337,11 +356,7 @@ class HubRunner:
     # -- coordinators ----------------------------------------------------------------------------------------------------------------------
 
     def _needs_coordinator(self, job: ServedJob) -> bool:
-        status = job.status
-        if status.has_ended and not job.is_resumed:
-            back = (status.answers.get(name) for name in status.undelivered if name in self.state.connected)
-            return any(answer is not None and answer.state in {"ready", "paused"} for answer in back)
-        return job.is_open and status.phase == "Running"
+        return job.is_open and job.status.phase == "Running"
 
     def _job_input(self, job: ServedJob) -> dict[str, Any]:
         """Return the content of `fedcore.coordinator.job_file`."""
@@ -359,7 +374,7 @@ class HubRunner:
         write_json(path / JOB_INPUT, job_input)
         (path / LOGS).mkdir(exist_ok=True)
         options = {"job": path / JOB_INPUT, "run-dir": path, "token-key": self._key_file(job.request), "host": LOOPBACK}
-        options |= {"port": 0, "metrics-port": 0, "results-seconds": 0, "delivery-seconds": _DELIVERY_SECONDS * job.status.has_ended}
+        options |= {"port": 0, "metrics-port": 0, "results-seconds": 0, "delivery-seconds": 0}
         process = CoordinatorProcess(EventTail(path), job_input, now, now)
         self._monitor.start(
             COORDINATOR,
@@ -385,16 +400,17 @@ class HubRunner:
             process.job_input = job_input
 
     def _take_exit(self, job: ServedJob, exited: Exited) -> None:
-        process, job.process, status, spec = job.process, None, job.status, job.parsed.spec
+        process = job.process
+        job.process = None
+        spec = job.parsed.spec
         job.is_over = read_end(job.folder.path) is not None
-        status.undelivered = sorted(find_undelivered(job.folder.path).intersection(status.undelivered))
         was_stopped = process is None or process.kill_at < math.inf or exited.exit_code == EXIT_TERMINATED
-        if was_stopped or exited.reason == "RunDirectoryLocked" or (job.is_over and not status.undelivered):
+        if was_stopped or exited.reason == "RunDirectoryLocked" or job.is_over:
             return
         policy = RestartPolicy(spec.coordinator.max_restarts, spec.failure_policy.restart_backoff_seconds)
         job.crashes += 1
         log_event("coordinator_exited", at="warning", job=job.folder.id, exit_code=exited.exit_code, message=exited.message or None)
-        if not job.is_over and (exited.exit_code == EXIT_USAGE or job.crashes > policy.max_restarts):
+        if exited.exit_code == EXIT_USAGE or job.crashes > policy.max_restarts:
             job.failure = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, exited.message or f"exit code {exited.exit_code}")
         else:
             job.not_before = self._clock() + policy.backoff(job.crashes)

@@ -87,6 +87,8 @@ class SitePort:
                 if site not in job.status.participants:
                     raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
                 return sign_results(challenger, token, job.folder.site_results.read_bytes())
+            case "fedcore.model", [str(token), int(index), int(part)] if job is not None:
+                return self._runner.sign_model(job, self._identify(challenger, token), token, index, part)
             case _:
                 raise RpcFaultError(FaultCode.BAD_REQUEST, "this is a hub: a site can only fetch its offers, their code and their results")
 

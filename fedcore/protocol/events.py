@@ -619,7 +619,10 @@ class RunFinished(Event):
 
 
 class ModelDelivered(Event):
-    """A site that was away at the end has received the final model. This line comes after ``run_finished``."""
+    """A site that was away at the end has confirmed the final model. This line comes after ``run_finished``.
+
+    The site does not say whether its task's ``finish`` has succeeded.
+    """
 
     event: Literal["model_delivered"] = "model_delivered"
     site: str

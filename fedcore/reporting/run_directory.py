@@ -178,8 +178,9 @@ def read_end(run_dir: Path) -> RunFinished | None:
 def find_undelivered(run_dir: Path) -> set[str]:
     """Return the sites that were away when the run succeeded, and have not received its final model since."""
     end = read_end(run_dir)
-    away = set((end and end.undelivered) or ())
-    return away and away - {event.site for event in read_events(run_dir / EVENTS, ModelDelivered)}
+    if end is None or end.phase is not Phase.SUCCEEDED or not end.undelivered:
+        return set()
+    return set(end.undelivered) - {event.site for event in read_events(run_dir / EVENTS, ModelDelivered)}
 
 
 def find_without_results(run_dir: Path) -> set[str]:

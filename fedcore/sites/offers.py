@@ -7,6 +7,7 @@ cannot tamper with it.
 
 A job's files are at ``/site/RPC2`` under `Offer.path`, where the site authenticates in the same way against `Offer.coordinator_key`.
 ``fedcore.project`` returns the archive of its code, and ``fedcore.results`` returns `sign_results` once the job has ended.
+``fedcore.model`` is for a site that has missed the final model (`fedcore.sites.final_model`).
 """
 
 from __future__ import annotations

@@ -185,6 +185,8 @@ class _Job:
     """Whether the job ended so recently that the hub's next answer may not reflect it yet."""
     reopened: bool = False
     """Whether the job was reopened only to fetch its final model. That is tried once each time that the delivery is offered."""
+    only_finishes: bool = False
+    """Whether its workers were started just to download the final model."""
     restarts: int = 0
     """The value of `Offer.restarts` when a worker was last started, or when the hub reported the end. A higher value in an offer means that
     the job was continued.
@@ -459,8 +461,10 @@ class SiteRunner:
             return
         if (restarts := read_restarts(job.folder)) is None and (record.state == "ended" or job.result):
             restarts = -1 if record.why == _WITHDRAWN else job.restarts
-        lacks_model = job.offer.phase == DELIVERING and not job.reopened and not (job.folder / MODEL).exists()
-        is_continued = restarts is not None and job.offer.restarts > restarts and job.offer.phase != DELIVERING
+        has_restarted = restarts is not None and job.offer.restarts > restarts
+        may_have_model = (job.folder / MODEL).exists() and not has_restarted  # the site may have missed a whole continuation
+        lacks_model = job.offer.phase == DELIVERING and not job.reopened and not may_have_model
+        is_continued = has_restarted and job.offer.phase != DELIVERING
         if is_continued or (restarts is not None and (lacks_model or record.why == _WITHDRAWN)):
             job.reopened, job.has_no_results, job.result, job.policy = job.offer.phase == DELIVERING, False, "", ""
             record.state, record.why, record.ended_at, record.continued = "waiting", "", None, (job.folder / REPORT).exists()
@@ -523,7 +527,8 @@ class SiteRunner:
                     release_approved(self._directory, decisions.approval)
         record.terms = tuple(describe_terms(job.offer, policy, job.grant, decided=bool(wanted)))
         is_gone = job.offer.path and job.offer.phase in _ENDED  # behind a hub, no coordinator is left to tell its workers
-        if job.running and (wanted != job.policy or job.offer.phase == QUEUED or is_gone):
+        has_other_purpose = job.only_finishes != (job.offer.phase == DELIVERING)
+        if job.running and (wanted != job.policy or job.offer.phase == QUEUED or is_gone or has_other_purpose):
             self._stop(job)
         elif not job.running and (wanted != job.policy or job.offer.phase == QUEUED):
             job.policy, job.supervisor, job.failures = wanted, _supervisor(), {}
@@ -686,6 +691,8 @@ class SiteRunner:
         arguments += ["--model-file", str(folder / MODEL)] if index == min(offer.indexes) else []  # one copy is enough
         arguments += ["--approve-rollback", job.record.rollbacks[index]] if index in job.record.rollbacks else []
         arguments += ["--approve-failures", job.record.failed_requests[index]] if index in job.record.failed_requests else []
+        job.only_finishes = offer.phase == DELIVERING
+        arguments += ["--finish-only"] if job.only_finishes else []
         job.restarts = offer.restarts
         self._processes.start(job.record, worker, arguments, folder, self._policy.launcher)
         log_event("worker_started", job=offer.name, index=index, log=str(folder / f"{worker}.log"))

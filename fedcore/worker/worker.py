@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from random import SystemRandom
 from typing import TYPE_CHECKING, NoReturn
@@ -34,13 +35,16 @@ from fedcore.worker.versions import Versions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
     from fedcore.client.activity import Activity
     from fedcore.client.lifecycle import Client
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
+    from fedcore.protocol.messages import Welcome
     from fedcore.simulation.baselines.trainer import BaselineTrainer
     from fedcore.simulation.runner import SimulatedClients
+    from fedcore.tasks.task import Context, Task
     from fedcore.worker.assembly import Devices
     from fedcore.worker.readiness import ReadinessFile
     from fedcore.worker.signals import SignalHandler
@@ -154,6 +158,10 @@ class WorkerLoop:
 
     def _work(self) -> NoReturn:
         keep_freed_memory()
+        self._session.load_certificates()
+        self._gate.check_code()
+        if self._options.finish_only:
+            self._finish_late()
         client = self._register()
         while not self._stopping.is_set():
             try:
@@ -178,21 +186,41 @@ class WorkerLoop:
 
     def _register(self) -> Client | SimulatedClients:
         """Register and create the task. Mistakes in the options are found before anything is sent."""
-        self._session.load_certificates()
-        self._gate.check_code()
         trainer = self._devices or import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
         welcome = self._session.register(Abilities(), self._timer.stalled)
+        client = self._create_client(trainer, welcome, self._heartbeat.activity(None))
+        self._announce(client)
+        return client
+
+    def _create_client(
+        self, trainer: Callable[[Context], Task] | Devices, welcome: Welcome, busy: AbstractContextManager[object]
+    ) -> Client | SimulatedClients:
+        """Check the job's terms, and create the task inside ``busy``."""
         welcome, options = self._gate.admit_job(welcome)
         self._applied = options
         check_welcome(welcome, options)
         self._in_effect = options_in_effect(welcome, options, self._devices)
         refuse_conflicts(self._in_effect)
-        with self._heartbeat.activity(None):
+        with busy:
             client, self._protection, self._baselines = assemble(trainer, welcome, options, self._gate, self._heartbeat, self._stopping)
         self._loaded = True
-        self._announce(client)
         return client
+
+    def _finish_late(self) -> NoReturn:
+        """Pass the final model of a job that has ended to the task. The organizer is not told what becomes of it."""
+        from fedcore.sites.gate.download import download_final_model  # slow to import, and rarely needed
+
+        trainer = import_entrypoint(self._options)
+        terms, file = download_final_model(self._options, self._stopping)
+        client = self._create_client(trainer, terms.welcome, nullcontext())
+        model = WeightsFile(file)
+        order = TaskOrder(kind=TaskKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted)
+        order, _ = self._gate.admit(order, model.body, None)
+        report = client.finish(order, model)
+        if report.declined:
+            log_event("finish_failed", at="warning", reason=report.declined)
+        raise WorkerExitError(after_stop(terms.reason))
 
     def _announce(self, client: Client | SimulatedClients) -> None:
         """Register again, now with the client's sample counts and task kinds."""

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
-from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
-from fedcore.engine.delivery import Delivery
 from fedcore.engine.final_tasks import RETURN_SECONDS
-from fedcore.engine.state import EndRequest, Stage
+from fedcore.engine.state import Stage
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason, Phase
 
@@ -128,20 +124,6 @@ def test_a_suspended_site_is_not_awaited(bottle):
     job.task(0)
     job.finish(0, 1)
     assert job.engine.end.reason is EndReason.COMPLETED
-
-
-def test_a_site_that_is_admitted_during_a_delivery_still_has_to_fetch_the_model(bottle):
-    def spec(*, suspended):
-        sites = [{"name": name, "indexes": str(index), "publicKey": f"ed25519:{name[0] * 43}="} for index, name in enumerate(away)]
-        sites[1]["suspended"] = suspended
-        return bottle(2, workers={"replicas": 2, "sites": sites}, security={"secureAggregation": {"mode": "off"}}).spec
-
-    away = ("bank", "clinic")
-    kind = partial(Delivery, sites=away, end=EndRequest(EndReason.COMPLETED, ""), seconds=60)
-    engine = build_engine(spec(suspended=True), "run", 0.0, kind=kind)
-    engine.start(0.0)
-    engine.handle(msg.ChangeSpec(spec(suspended=False)), 1.0)
-    assert engine.phase_for("clinic") is Phase.RUNNING
 
 
 def test_nobody_waits_if_no_task_has_the_method(bottle):

@@ -122,6 +122,8 @@ def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
     until(lambda: hub.step() or hub.job.read_status().has_ended)
     with pytest.raises(RpcFaultError, match="has not taken part"):
         hub.call("a", "fedcore.results", offer=offer)
+    with pytest.raises(RpcFaultError, match="is not owed the final model"):
+        hub.call("a", "fedcore.model", 0, 0, offer=offer)
 
 
 def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):

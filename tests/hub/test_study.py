@@ -186,6 +186,7 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(federation
         federation.start(name)
     assert model(folder := delivered(federation, "c", job)) == [4, 0]
     assert (folder / "results/report.html").exists()
+    until(lambda: "sites_undelivered" not in json.loads((job.path / "summary.json").read_text()))
 
 
 @pytest.mark.long

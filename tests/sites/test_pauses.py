@@ -45,7 +45,7 @@ def site(stepped_site, tmp_path, monkeypatch):
     def offer(**changes):
         return stepped_site.offer(OFFER.model_copy(update=changes)).state
 
-    shared = {name: getattr(stepped_site, name) for name in ("hub", "started", "commands", "end", "restart")}
+    shared = {name: getattr(stepped_site, name) for name in ("hub", "started", "commands", "signals", "end", "restart")}
     yield SimpleNamespace(look=look, offer=offer, withdraw=stepped_site.offer, **shared)
     sys.modules.pop("paused_task", None)
 

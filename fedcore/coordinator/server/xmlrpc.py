@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _XML = "text/xml"
 _REGISTER = "fedcore.register"
-_WITHOUT_SESSION = frozenset({"fedcore.challenge", "fedcore.jobs", "fedcore.project", "fedcore.results"})
+_WITHOUT_SESSION = frozenset({"fedcore.challenge", "fedcore.jobs", "fedcore.project", "fedcore.results", "fedcore.model"})
 _SUBMIT = "fedcore.submit"
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _SMALL_BYTES = 8 * 1024

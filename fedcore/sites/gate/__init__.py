@@ -6,7 +6,8 @@
 `allowlist` the fields and sentences that may leave
 `audit`     the audit log
 `hub`       what ``fedcore site run`` itself tells a hub
+`download`  how a worker asks for the final model after the end of a job
 =========== ==========================================================================================
 
-Only `hub` and `fedcore.worker.session`, which passes each message through the gate, may import the transport.
+Only `hub`, `download` and `fedcore.worker.session`, which passes each message through the gate, may import the transport.
 """

@@ -14,7 +14,7 @@ from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, FaultCode
 from fedcore.sites.gate.allowlist import SITE_REPORT
 from fedcore.sites.identity import prove_identity
-from fedcore.sites.offers import MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport, read_offers, read_results
+from fedcore.sites.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport, read_offers, read_results
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class HubWatcher(threading.Thread):
 
     def has_reached(self, offer: Offer) -> bool:
         """Return whether a job's coordinator has had a report. Only then will it keep the results for this site."""
-        return not offer.path or offer.uid in self._reached
+        return offer.phase == DELIVERING or not offer.path or offer.uid in self._reached
 
     def run(self) -> None:
         """Poll until the process ends, starting with the first `update`."""
