@@ -52,15 +52,6 @@ _LIMITS_OF_UPDATES = {"encoding.max_norm": "aggregation.maxNorm", "encoding.max_
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 
 
-def _refuse_moved(given: Any, moved: Mapping[str, str]) -> Any:
-    """Raise ValueError with advice if a part of the policy has fields that now belong to a dataset."""
-    if isinstance(given, dict) and (found := [f"{name} with {new}" for name, new in moved.items() if name in given]):
-        raise ValueError(
-            f"these rules now belong under datasets.NAME: replace {'; '.join(found)}. See docs/reference/site-policy.md, Datasets"
-        )
-    return given
-
-
 class HubAddress(Model):
     """An organizer whose jobs the site considers."""
 
@@ -237,11 +228,6 @@ class JobRule(Model):
     approved: ApprovedTerms | None = None
     """Set by ``fedcore site run`` in the policy that it gives to the workers of a job."""
 
-    @model_validator(mode="before")
-    @classmethod
-    def _has_no_dataset_rules(cls, given: Any) -> Any:
-        return _refuse_moved(given, {"data": "path and minSamples", "statistics": "columns and person", "privacy": "privacy"})
-
     @model_validator(mode="after")
     def _is_specific(self) -> Self:
         if self.approval == "none" and not self.entrypoint:
@@ -363,12 +349,6 @@ class Reveal(Model):
     """
     round_samples_to: int = Field(1, ge=1)
     """Round reported sample counts to a multiple of this value, but never to zero."""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _has_no_dataset_rules(cls, given: Any) -> Any:
-        same = {name: name for name in ("minCount", "minCategoryCount", "maxParameterRatio")}
-        return _refuse_moved(given, {"histograms": "allow: detailed", "minEvalSamples": "minCount", **same})
 
 
 @dataclass(frozen=True, slots=True)

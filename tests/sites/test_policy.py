@@ -77,20 +77,6 @@ def test_datasets_whose_rules_could_be_evaded_make_the_policy_invalid(admit, dat
 
 
 @pytest.mark.parametrize(
-    ("text", "advice"),
-    [
-        ("jobs: [{name: a, data: {path: a}}]", "data with path and minSamples"),
-        ("jobs: [{name: a, statistics: {}, privacy: {}}]", "statistics with columns and person; privacy with privacy"),
-        ("reveal: {histograms: true, minEvalSamples: 5}", "histograms with allow: detailed; minEvalSamples with minCount"),
-    ],
-)
-def test_a_policy_in_the_old_form_is_refused_with_advice(tmp_path, text, advice):
-    (tmp_path / "policy.yaml").write_text(text)
-    with pytest.raises(ValueError, match=f"policy.yaml:1: .*belong under datasets.NAME: replace {advice}"):
-        read_policy(tmp_path / "policy.yaml")
-
-
-@pytest.mark.parametrize(
     "text",
     [
         "audits: a",
