@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.reasons import EndReason
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, end_reason, is_finished, is_true
+from fedcore_operator.api.conditions import ConditionType, end_reason, is_finished, is_true
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
@@ -19,10 +19,8 @@ START_OVER = "to start over, delete the job and apply it again"
 
 def asks_to_continue(job: Job) -> bool:
     """Return whether the job has ended and its spec asks for more."""
-    status, accepted = job.status, condition(job.status, ConditionType.ACCEPTED)
-    # An earlier operator may have declined this change long ago.
-    is_declined = accepted is not None and (accepted.reason, accepted.observed_generation) == (Reason.FINISHED, job.generation)
-    if not is_finished(status) or is_declined:
+    status = job.status
+    if not is_finished(status):
         return False
     return (job.spec.resume_count or 0) > (status.observed_resume_count or 0) or _has_more_rounds(job)
 

@@ -18,7 +18,7 @@ from fedcore.spec.status import CoordinatorStatus, LastExit, WorkerIndex
 from fedcore_operator.api import names
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import AttemptEnd, attempt_end, deleted_attempt_end, has_ended
-from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume, keeps_checkpoints
+from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 CREATE_RETRY = timedelta(seconds=30)
 """Time until an object that the API server refused is created again."""
-_RENEW_AFTER = timedelta(days=335)
-"""Age at which a coordinator is replaced because its certificate, valid for a year, expires soon."""
 
 
 def restart_coordinator(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
@@ -46,10 +44,6 @@ def restart_coordinator(status: Status, job: Job, observed: Observation, now: da
         return _next_coordinator(status, job, deleted_attempt_end(now), now) if entry.started else status
     if has_ended(pod, now, exclusive_volume=has_checkpoint_volume(job)):
         return _next_coordinator(status, job, attempt_end(pod, now), now)
-    # Without storage the coordinator is not replaced, since the run would start over.
-    if job.spec.security.tls and keeps_checkpoints(job) and pod.deletion_deadline is None and now >= pod.created_at + _RENEW_AFTER:
-        renewed = entry.model_copy(update={"attempt": entry.attempt + 1, "started": False})
-        return status.model_copy(update={"coordinator": renewed})
     return status
 
 

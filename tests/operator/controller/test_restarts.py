@@ -24,8 +24,6 @@ def after_coordinator(pod, changes=None, status=None):
         pytest.param(make_pod(deletion_deadline=ago(31)), None, (2, 0, 1), id="node lost"),
         pytest.param(make_pod(deletion_deadline=ago(3000)), VOLUME, (1, 0, 0), id="node lost, but the pod may write to the volume"),
         pytest.param(make_pod(exit=make_exit(2, "RunDirectoryLocked")), VOLUME, (2, 1, 0), id="locked by the previous attempt"),
-        pytest.param(make_pod(created_at=ago(336 * 86400)), VOLUME, (2, 0, 0), id="certificate expires soon"),
-        pytest.param(make_pod(created_at=ago(336 * 86400)), None, (1, 0, 0), id="certificate expires soon, but no volume"),
     ],
 )
 def test_next_attempt_of_the_coordinator(pod, claim, expected):
