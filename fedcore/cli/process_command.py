@@ -33,7 +33,7 @@ _SECTIONS = {
     },
     "Secure aggregation": {"secure_aggregation", "roster", "minimum_cohort", "members", "colluding", "approve_rollback"},
     "Differential privacy": {"privacy_ledger", "epsilon_ceiling", "ceiling_delta", "ceiling_unit", "privacy_slots"},
-    "Monitoring": {"metrics_port", "metrics_host", "tracker", "pushgateway"},
+    "Monitoring": {"metrics_port", "metrics_host", "tracker"},
 }
 """The options that ``--help`` lists apart from the general ones."""
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence  # noqa: TC003 - pydantic reads the annotations
 from pathlib import Path  # noqa: TC003 - as above
 from typing import Annotated, ClassVar, Self
-from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore._util.process.options import ProcessOptions, is_loopback
@@ -16,13 +15,6 @@ from fedcore.reporting.trackers import split_names
 
 def _split_names(given: str | Sequence[str]) -> tuple[str, ...]:
     return split_names([given] if isinstance(given, str) else given)
-
-
-def _check_url(url: str) -> str:
-    parts = urlsplit(url)
-    if url and (parts.scheme not in {"http", "https"} or not parts.hostname):
-        raise ValueError(f'invalid address "{url}"; use http://HOST:PORT, such as http://localhost:9091')
-    return url
 
 
 class ServerOptions(ProcessOptions):
@@ -105,8 +97,6 @@ class CoordinatorOptions(ServerOptions):
     strategy_fd: int | None = Field(None, ge=0)
     """Connected socket of a fedcore strategy that the parent process has started."""
     namespace: str = ""
-    """Namespace label of metrics that are pushed to a Pushgateway."""
-    pushgateway: Annotated[str, AfterValidator(_check_url)] = ""
-    """Push the final metrics to the Pushgateway at this address, for jobs that Prometheus does not scrape."""
+    """Kubernetes namespace of the job, for the commands that the live page suggests."""
     metrics_monitored: bool = False
     """Wait for a final scrape after the job ends, even if Prometheus has not scraped yet."""

@@ -29,7 +29,6 @@ from fedcore.coordinator.job_file import JobInput, changes, read_job_input
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
-from fedcore.coordinator.metrics.pushgateway import await_last_scrape, push
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
@@ -269,8 +268,7 @@ class Coordinator:
         return exit_code
 
     async def _serve(self, runtime: Runtime, resumed: StoredVersion | None, initial: Upload | None, stopped: asyncio.Future[None]) -> int:
-        exposition = MetricsPage(runtime, self._input.job.name, tls=self._certificate is not None, trackers=self._trackers)
-        server, metrics = await self._listen(runtime, exposition)
+        server, metrics = await self._listen(runtime)
         self.ports = {"port": server.port, "metrics_port": metrics.port}
         try:
             try:
@@ -292,7 +290,7 @@ class Coordinator:
                 if self._view is not None:
                     await self._view.part()
                 await self._wait_for_sites(runtime, stopped, self._options.results_seconds)
-                await self._settle_metrics(runtime, exposition, stopped)
+                await self._wait_for_last_scrape(runtime, stopped)
                 if not stopped.done() and self._has_only_to_deliver():
                     self._announce_wait()
                     await self._wait_for_sites(runtime, stopped, self._delivery_seconds, include_away=True)
@@ -327,10 +325,15 @@ class Coordinator:
             runtime.write_result(runtime.engine.end)
             await self.storage.wait_for_results()
 
-    async def _settle_metrics(self, runtime: Runtime, exposition: MetricsPage, stopped: asyncio.Future[None]) -> None:
-        if self._options.pushgateway:
-            await push(self._options.pushgateway, exposition.outcome(), namespace=self._namespace, job=self._input.job.metadata.name)
-        await await_last_scrape(runtime, stopped)
+    async def _wait_for_last_scrape(self, runtime: Runtime, stopped: asyncio.Future[None]) -> None:
+        """Wait until the final values have been scraped, until a signal arrives, or for ``metrics.lingerSeconds``."""
+        seconds = runtime.linger_seconds
+        if not seconds or stopped.done():
+            return
+        log_event("lingering", seconds=seconds)
+        scraped = asyncio.create_task(runtime.scrapes.wait(seconds))
+        await asyncio.wait((scraped, stopped), return_when=asyncio.FIRST_COMPLETED)
+        scraped.cancel()
 
     @property
     def _namespace(self) -> str:
@@ -481,12 +484,13 @@ class Coordinator:
         runtime.generation = self._input.generation
         return runtime
 
-    async def _listen(self, runtime: Runtime, exposition: MetricsPage) -> tuple[HttpServer, HttpServer]:
+    async def _listen(self, runtime: Runtime) -> tuple[HttpServer, HttpServer]:
         options = self._options
         tls = None if self._certificate is None else self._certificate.context
         promises = options.results_seconds > 0
         self._sites = SiteApi(runtime, self._input.job.name, options.run_dir, options.project_archive, promises_results=promises)
         server = HttpServer(options.host, options.port, Api(runtime, self._token_key, self._sites), tls=tls)
+        exposition = MetricsPage(runtime, self._input.job.name, tls=self._certificate is not None, trackers=self._trackers)
         routes: Routes = {"/metrics": exposition.page, "/progress": self._progress, "/healthz": self._healthz, "/readyz": self._readyz}
         if self._view is not None:
             routes = {**routes, **{path: Viewers(self._viewer_token).admit(route) for path, route in self._view.routes.items()}}

@@ -26,7 +26,7 @@ _MAIN = "fedcore.cli.main"
 COMMAND = (sys.executable, "-P", "-m", _MAIN)
 """Starts ``fedcore``. ``-P`` removes the current directory from the import path, where a file could have the name of a library."""
 
-_PASSED_ON = {"FEDCORE_BUCKET_RETRY_SECONDS", "FEDCORE_DATA", "FEDCORE_METRICS_MONITORED", "FEDCORE_PUSHGATEWAY", "FEDCORE_TORCH_THREADS"}
+_PASSED_ON = {"FEDCORE_BUCKET_RETRY_SECONDS", "FEDCORE_DATA", "FEDCORE_METRICS_MONITORED", "FEDCORE_TORCH_THREADS"}
 _LOG_TAIL_BYTES = 4096
 _MESSAGE_CHARS = 512
 

@@ -25,11 +25,10 @@ from fedcore.reporting.trackers import Trackers
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
     from prometheus_client.core import Metric as Family
 
-    from fedcore._util.process.metrics import MetricDefinition
     from fedcore.coordinator.metrics.gauges import Series
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import PageRequest
@@ -68,7 +67,7 @@ class MetricsPage:
         scrapes, began = self._runtime.scrapes, time.monotonic()
         scrapes.begun()
         final = self._runtime.engine.end is not None
-        read = _Snapshot(_READ, list(self._series()), self._job, beside=self._runtime.counters.registry)
+        read = _Snapshot(list(self._series()), self._runtime.counters.registry, self._job)
         encode, content_type = _encoder(headers.get("accept", ""))
         compress = gzip_accepted(headers.get("accept-encoding", ""))
 
@@ -84,12 +83,7 @@ class MetricsPage:
 
         return HttpPage(content_type, body, headers=more, answered=answered)
 
-    def outcome(self) -> Collector:
-        """Return the metrics to push when the job ends, without counters or per-worker series."""
-        known = [metric for metric in _READ if metric not in {*m.PER_WORKER, m.SERIES_DROPPED}]
-        return _Snapshot(known, list(self._series(workers=False)), self._job)
-
-    def _series(self, *, workers: bool = True) -> Iterator[Series]:
+    def _series(self) -> Iterator[Series]:
         runtime = self._runtime
         engine, history = runtime.engine, runtime.counters.history
         spec = engine.spec
@@ -104,8 +98,7 @@ class MetricsPage:
         yield from job_series(engine, history, resumes=runtime.event_log.resume)
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
-        if workers:
-            yield from worker_series(readings, self._selection.among(spec.metrics.per_worker, readings, history.closes))
+        yield from worker_series(readings, self._selection.among(spec.metrics.per_worker, readings, history.closes))
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:
@@ -117,17 +110,13 @@ def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:
 
 
 class _Snapshot(Collector):
-    """A collector of values that were read at a single moment, plus the live counters in ``beside``."""
+    """A collector of values that were read at a single moment, plus the live counters."""
 
-    def __init__(
-        self, known: Sequence[MetricDefinition], series: list[Series], job: dict[str, str], *, beside: Collector | None = None
-    ) -> None:
-        self._known = known
+    def __init__(self, series: list[Series], counters: Collector, job: dict[str, str]) -> None:
         self._series = series
+        self._counters = counters
         self._job = job
-        self._beside = beside
 
     def collect(self) -> Iterator[Family]:
-        if self._beside is not None:
-            yield from Labelled(self._beside, self._job).collect()
-        yield from families(self._known, self._series, self._job)
+        yield from Labelled(self._counters, self._job).collect()
+        yield from families(_READ, self._series, self._job)
