@@ -23,26 +23,31 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
     if html is not None and not can_draw():
         print(f"error: --html needs matplotlib; {INSTALL_HINT}", file=sys.stderr)
         return 1
-    from fedcore.reporting.compare import as_json, compare_tables, read_runs
+    from fedcore.reporting.compare import as_json, compare_page, compare_tables, find_warnings, read_settings, titles
 
     try:
-        runs = read_runs([find_run(text, download=True) for text in texts])
+        settings = read_settings([find_run(text, download=True) for text in texts])
     except NoRunError as problem:
         print(f"error: {problem}", file=sys.stderr)
         return _USAGE
     if as_one_object:
-        print(json.dumps(as_json(runs), ensure_ascii=False, default=str))
+        print(json.dumps(as_json(settings), ensure_ascii=False, default=str))
     else:
-        print("\n\n".join(align([table.head, *table.rows]) for table in compare_tables(runs)))
+        blocks = []
+        for table in compare_tables(settings):
+            blocks.append(align([table.head, *table.rows]))
+            if table.note:
+                blocks.append(table.note)
+        print("\n\n".join(blocks), flush=True)
+    for sentence in find_warnings(settings):
+        print(f"warning: {sentence}", file=sys.stderr)
     if html is not None:
-        from fedcore.reporting.compare import compare_page, titles
         from fedcore.reporting.html_page import render
         from fedcore.reporting.plots import draw_compared
 
+        histories = {title: [run.history for run in setting.shown] for title, setting in zip(titles(settings), settings, strict=True)}
         try:
-            write_atomically(
-                html, render(compare_page(runs, draw_compared({title: run.history for title, run in zip(titles(runs), runs, strict=True)})))
-            )
+            write_atomically(html, render(compare_page(settings, draw_compared(histories))))
         except OSError as error:
             print(f"error: {html} cannot be written: {error.strerror or error}", file=sys.stderr)
             return 1

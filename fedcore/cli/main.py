@@ -318,11 +318,10 @@ def sweep(
     sweep_dir: Annotated[
         Path | None, typer.Option(help="Output directory. Its finished runs are kept, and others are resumed. Default: sweeps/<job>.")
     ] = None,
-    json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
     """Run a job with several settings and seeds.
 
-    Shows the mean and standard deviation of the results for each combination of settings.
+    Afterwards, fedcore compare shows the mean and standard deviation of the results for each setting.
 
     Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the command to resume).
     """
@@ -336,7 +335,7 @@ def sweep(
         from fedcore.local.sweep.grid import parse_axis
 
     axes, overrides = parse_each("--grid", parse_axis, grid), tuple(parse_assignments(assignments))
-    raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir, json), launcher))
+    raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir), launcher))
 
 
 _Latest = Annotated[str, typer.Argument(metavar="RUN", help="Run directory, or a job on your hub. Default: the newest.")]
@@ -567,6 +566,8 @@ def compare(
     html: Annotated[Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")] = None,
 ) -> None:
     """Compare the results, times and settings of runs.
+
+    Runs whose jobs differ only in spec.seed share a column, with the mean and standard deviation of those that succeeded.
 
     Exit codes: 0 compared, 1 the page could not be written, 2 a run was not found.
     """

@@ -1,8 +1,7 @@
-"""``fedcore sweep``: check all settings, run those that have no result yet, and show the table."""
+"""``fedcore sweep``: check all settings, and run those that have no result yet."""
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
@@ -16,13 +15,11 @@ from fedcore.cli.run import RunOptions, load_local_job, run_view
 from fedcore.local.job_files import find_job_file
 from fedcore.local.sweep.errors import SweepError
 from fedcore.local.sweep.grid import describe, expand
-from fedcore.local.sweep.report import RUNS_CSV, SETTINGS_CSV, write_page, write_tables
-from fedcore.local.sweep.results import SweepResults, read_trial
 from fedcore.local.sweep.runner import RUNS, Sweep
 from fedcore.protocol.reasons import Phase
+from fedcore.reporting.run_directory import read_end
 from fedcore.reporting.views import terminal
 from fedcore.reporting.views.final_message import headline, short
-from fedcore.reporting.write_report import INSTALL_HINT, can_draw
 from fedcore.supervision.signals import interruptible
 
 if TYPE_CHECKING:
@@ -46,7 +43,6 @@ class SweepOptions:
     overrides: Setting
     simulate: bool
     sweep_dir: Path | None
-    json: bool
 
 
 def sweep(options: SweepOptions, launcher: Launcher) -> int:
@@ -54,16 +50,18 @@ def sweep(options: SweepOptions, launcher: Launcher) -> int:
     try:
         with interruptible(), closing(_open(options, launcher)) as opened:
             stopped = _run_trials(opened, options, launcher)
-            shown = _show_results(opened, options)
+            failed = _report_failures(opened)
+            print(f"To see the results: fedcore compare {shlex.quote(str(opened.path / RUNS))}/*", flush=True)
     except SweepError as error:
         print(*error.problems, f"error: {error}; nothing was started", sep="\n", file=sys.stderr)
         return _INVALID
     except KeyboardInterrupt:
-        stopped = shown = _INTERRUPTED
+        stopped = _INTERRUPTED
     if stopped:
         data = [f"FEDCORE_DATA={shlex.quote(folder)}"] if (folder := os.environ.get("FEDCORE_DATA")) else []
         print("To resume the sweep:", *data, shlex.join(["fedcore", "sweep", *options.arguments]), file=sys.stderr)
-    return stopped or shown
+        return stopped
+    return failed
 
 
 def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
@@ -103,25 +101,12 @@ def _run_trials(opened: Sweep, options: SweepOptions, launcher: Launcher) -> int
     return 0
 
 
-def _show_results(opened: Sweep, options: SweepOptions) -> int:
-    """Print and write the results. Return 0 if all runs have succeeded and the files were written."""
-    results = SweepResults([read_trial(trial, opened.run_dir(trial)) for trial in opened.trials])
-    if options.json:
-        found = {"sweep_dir": str(opened.path.absolute()), "settings": results.setting_rows(), "runs": results.run_rows()}
-        print(json.dumps({"schema": 1, **found}, ensure_ascii=False), flush=True)
-    else:
-        print("", terminal.align(results.table()), "", *results.notes(), sep="\n", flush=True)
-    for sentence in results.warnings():
-        print(f"warning: {sentence}", file=sys.stderr)
-    files = sys.stderr if options.json else sys.stdout
-    try:
-        write_tables(opened.path, results)
-        if can_draw():
-            print(f"  Report  {short(write_page(opened.path, results))}", file=files)
-        else:
-            print(f"note: for plots and report.html, {INSTALL_HINT}, then repeat this command", file=sys.stderr)
-    except OSError as error:
-        print(f"error: the results cannot be written to {opened.path}: {error.strerror or error}", file=sys.stderr)
-        return _FAILED
-    print(f"  Data    {short(opened.path)}/  {SETTINGS_CSV}  {RUNS_CSV}  {RUNS}/", file=files, flush=True)
-    return 0 if all(run.phase == Phase.SUCCEEDED for run in results.runs) else _FAILED
+def _report_failures(opened: Sweep) -> int:
+    """Name the runs that have failed, also in an earlier call, and return the exit code."""
+    exit_code = 0
+    for trial in opened.trials:
+        end = read_end(opened.run_dir(trial))
+        if end is not None and end.phase != Phase.SUCCEEDED:
+            print(f"error: {short(opened.run_dir(trial))} has failed ({end.reason}); delete it to try again", file=sys.stderr)
+            exit_code = _FAILED
+    return exit_code

@@ -1,6 +1,6 @@
 """The state of a run, folded from its event log in one pass.
 
-Recovery, the summary, the report and sweeps all read it, so they agree on what a restart, a rollback or a continuation has changed. Rows
+Recovery, the summary, the report and comparisons read it, so they agree on what a restart, a rollback or a continuation has changed. Rows
 per round and per worker are not part of it: `fedcore.reporting.tables` streams those, so that a coordinator's memory does not grow.
 """
 

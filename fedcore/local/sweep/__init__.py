@@ -1,4 +1,4 @@
-"""``fedcore sweep``: run a job for a grid of settings and seeds, and compare the results.
+"""``fedcore sweep``: run a job for a grid of settings and seeds. ``fedcore compare`` shows the results.
 
-Read `grid` first, which expands the settings to jobs. `runner` runs them, and `results` averages over the seeds.
+Read `grid` first, which expands the settings to jobs. `runner` runs them.
 """

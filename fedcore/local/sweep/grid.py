@@ -109,7 +109,7 @@ def _split(text: str) -> list[str]:
     return [value.strip() for value in values]
 
 
-def short_names(setting: Setting) -> list[str]:
+def _short_names(setting: Setting) -> list[str]:
     """Return the last part of each field's path, or the whole path if another field ends alike."""
     ends = [parse_field(path)[-1] for path, _ in setting]
     return [end if isinstance(end, str) and ends.count(end) == 1 else path for end, (path, _) in zip(ends, setting, strict=True)]
@@ -117,7 +117,7 @@ def short_names(setting: Setting) -> list[str]:
 
 def describe(setting: Setting) -> str:
     """Return a label such as ``partition=iid, epochs=5``."""
-    return ", ".join(f"{name}={value}" for name, (_, value) in zip(short_names(setting), setting, strict=True))
+    return ", ".join(f"{name}={value}" for name, (_, value) in zip(_short_names(setting), setting, strict=True))
 
 
 def expand(axes: Sequence[Axis], overrides: Setting, seeds: int, load: Callable[[Setting], FederatedJob]) -> list[Trial]:

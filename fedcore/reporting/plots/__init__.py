@@ -14,7 +14,7 @@ from fedcore.reporting.plots.model import draw_model
 from fedcore.spec.main_metric import main_first
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from matplotlib.figure import Figure
 
@@ -47,31 +47,31 @@ def draw_models(plots: Mapping[str, ModelPlot]) -> dict[str, dict[str, bytes]]:
         return {name: picture(draw_model(plot)) for name, plot in plots.items()}
 
 
-def draw_compared(histories: Mapping[str, RunHistory]) -> dict[str, dict[str, bytes]]:
-    """Return plots that compare several runs, as in `draw`. ``histories`` are by name of the run."""
-    main = next((one.main_metric for one in histories.values() if one.main_metric), None)
-    metrics = main_first({name for one in histories.values() for name in one.metric_names}, main)[:_MAX_COMPARED_METRICS]
-    in_time = {
-        name: {one.measured_at[version]: value for version, value in one.curve(main or "").items() if version in one.measured_at}
-        for name, one in histories.items()
-    }
-    durations = {
-        name: {row["round"]: row["duration_s"] for row in one.rounds if row["duration_s"] is not None} for name, one in histories.items()
-    }
-    trips = {name: one.trips() for name, one in histories.items()}
+def draw_compared(histories: Mapping[str, Sequence[RunHistory]]) -> dict[str, dict[str, bytes]]:
+    """Return plots that compare settings, as in `draw`. ``histories`` has the runs of each setting, by its name."""
+    runs = [run for seeds in histories.values() for run in seeds]
+    main = next((run.main_metric for run in runs if run.main_metric), None)
+    metrics = main_first({name for run in runs for name in run.metric_names}, main)[:_MAX_COMPARED_METRICS]
+    in_time = {name: [_curve_in_time(run, main or "") for run in seeds] for name, seeds in histories.items()}
+    durations = {name: [_round_durations(run) for run in seeds] for name, seeds in histories.items()}
+    trips = {name: [trip for run in seeds for trip in run.trips()] for name, seeds in histories.items()}
     with style.styled():
-        figures = {
-            **{
-                f"metric_{position}": comparison.lines(
-                    {name: one.curve(metric) for name, one in histories.items()}, style.literal(metric), "completed rounds", ""
-                )
-                for position, metric in enumerate(metrics)
-            },
-            "in_time": comparison.lines(in_time, style.literal(f"{main} over time"), "seconds since the start", ""),
-            "round_duration": comparison.lines(durations, "Rounds", "round", "seconds", from_zero=True),
-            "round_trip": comparison.spreads(trips, "Round trips", "seconds"),
-        }
+        figures = {}
+        for position, metric in enumerate(metrics):
+            curves = {name: [run.curve(metric) for run in seeds] for name, seeds in histories.items()}
+            figures[f"metric_{position}"] = comparison.lines(curves, style.literal(metric), "completed rounds", "")
+        figures["in_time"] = comparison.lines(in_time, style.literal(f"{main} over time"), "seconds since the start", "")
+        figures["round_duration"] = comparison.lines(durations, "Rounds", "round", "seconds", from_zero=True)
+        figures["round_trip"] = comparison.spreads(trips, "Round trips", "seconds")
         return {name: picture(figure) for name, figure in figures.items() if figure is not None}
+
+
+def _curve_in_time(run: RunHistory, metric: str) -> dict[float, float]:
+    return {run.measured_at[version]: value for version, value in run.curve(metric).items() if version in run.measured_at}
+
+
+def _round_durations(run: RunHistory) -> dict[int, float]:
+    return {row["round"]: row["duration_s"] for row in run.rounds if row["duration_s"] is not None}
 
 
 def picture(figure: Figure) -> dict[str, bytes]:

@@ -19,18 +19,26 @@ _SHORT_NAME = 24
 
 
 def lines(
-    curves: Mapping[str, Mapping[int, float] | Mapping[float, float]], title: str, across: str, up: str, *, from_zero: bool = False
+    curves: Mapping[str, Sequence[Mapping[int, float] | Mapping[float, float]]],
+    title: str,
+    across: str,
+    up: str,
+    *,
+    from_zero: bool = False,
 ) -> Figure | None:
-    """Draw a line for each run, or return None if there is no data."""
-    if not any(curves.values()):
+    """Draw a line for each run, in the style of its setting, or return None if there is no data."""
+    if not any(points for runs in curves.values() for points in runs):
         return None
     figure = style.figure(3.6 + _legend_inches(curves))
     axes = figure.subplots()
     axes.set_title(title)
-    for position, points in enumerate(curves.values()):
+    for position, runs in enumerate(curves.values()):
         color, dash, marker = style.SERIES[position % len(style.SERIES)]
-        few = len(points) <= style.FEW_ROUNDS
-        axes.plot(list(points), list(points.values()), color=color, linestyle=dash, marker=marker if few else "", label=str(position))
+        if any(len(points) > style.FEW_ROUNDS for points in runs):
+            marker = ""
+        axes.plot([], [], color=color, linestyle=dash, marker=marker, label=str(position))  # the setting's entry in the legend
+        for points in runs:
+            axes.plot(list(points), list(points.values()), color=color, linestyle=dash, marker=marker)
     if from_zero:
         axes.set_ylim(0, None)
     axes.set_xlabel(across)
@@ -40,7 +48,7 @@ def lines(
 
 
 def spreads(values: Mapping[str, Sequence[float]], title: str, unit: str) -> Figure | None:
-    """Draw the median and the range from p10 to p90 of each run, or return None if there is no data."""
+    """Draw the median and the range from p10 to p90 of each setting, or return None if there is no data."""
     known = {name: ordered for name, ordered in values.items() if ordered}
     if not known:
         return None

@@ -1,6 +1,5 @@
 """``fedcore sweep`` with real runs of one worker."""
 
-import csv
 import json
 import os
 import shlex
@@ -78,11 +77,6 @@ def fedcore(tmp_path):
     return lambda *words: warm.run([*command, *words], cwd=tmp_path, env=environment, text=True, capture_output=True, timeout=HANG_SECONDS)
 
 
-def rows(path):
-    with path.open(newline="") as file:
-        return list(csv.DictReader(file))
-
-
 def test_an_invalid_value_is_found_before_anything_starts(fedcore, tmp_path):
     done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=1,-1")
     assert done.returncode == 2
@@ -101,26 +95,27 @@ def test_a_sweep_is_interrupted_resumed_and_extended(fedcore, tmp_path):
     (tmp_path / "interrupt-in-a-round").touch()
     done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=0.125", "--seeds", "2")
     assert done.returncode == 130, done.stderr
-    assert "0 of 2 (1 interrupted, 1 not started)" in done.stdout
     _, *resume = shlex.split(done.stderr.splitlines()[-1].removeprefix("To resume the sweep: "))
 
     (tmp_path / "interrupt-after-the-end").touch()
     done = fedcore(*resume)
     assert done.returncode == 130, done.stderr
-    assert [row["phase"] for row in rows(folder / "runs.csv")] == ["Succeeded", "NotStarted"]
     (first,) = folder.glob("runs/*/events.jsonl")
     events = first.read_text()
     assert '"coordinator_resumed"' in events
+    assert '"Succeeded"' in events
 
-    done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=0,0.125", "--seeds", "2", "--json")
+    done = fedcore("sweep", "job.yaml", "--grid", f"{STEP}=0,0.125", "--seeds", "2")
     assert done.returncode == 1, done.stderr
     assert first.read_text() == events
-    assert "warning: step=0, seed=1 failed" in done.stderr
-    failing, moving = json.loads(done.stdout)["settings"]
-    assert (failing["failed"], failing["final_accuracy_mean"]) == (2, None)
-    assert (moving["succeeded"], moving["final_accuracy_mean"]) == (2, (3 * 0.125 + 2 * 0.25) / 2), "the second seed stops at the target"
-    assert moving["best_accuracy_mean"] == moving["final_accuracy_mean"]
-    assert (moving["rounds_to_target_mean"], moving["rounds_to_target_n"]) == (2, 1)
-    assert rows(folder / "settings.csv")[1] == {key: "" if value is None else str(value) for key, value in moving.items()}
-    assert (folder / "plots/curves.png").exists()
-    assert "0 of 2 (2 failed)" in (folder / "report.html").read_text().replace("<wbr>", "")
+    assert done.stderr.count("has failed") == 2
+
+    _, command, pattern = shlex.split(done.stdout.splitlines()[-1].removeprefix("To see the results: "))
+    done = fedcore(command, *sorted(tmp_path.glob(pattern)), "--json")
+    assert done.returncode == 0, done.stderr
+    settings = {setting["name"]: setting["results"] for setting in json.loads(done.stdout)["settings"]}
+    assert settings["step 0"] == {}
+    moving = settings["step 0.125"]
+    assert moving["accuracy (mean of sites)"]["mean"] == (3 * 0.125 + 2 * 0.25) / 2, "the second seed stops at the target"
+    assert moving["best accuracy"] == moving["accuracy (mean of sites)"]
+    assert moving["rounds to target"] == {"mean": 2, "std": None, "n": 1}
