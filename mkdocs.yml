@@ -71,7 +71,6 @@ nav:
           - Queue jobs with gang scheduling: guides/gang-scheduling.md
           - Work with meshes, policies and GitOps: guides/cluster-tools.md
           - Connect through a proxy: guides/proxies.md
-          - Aggregate devices with a relay: guides/relays.md
       - Troubleshoot a job: guides/troubleshooting.md
   - Explanation:
       - How a job works: explanation/concepts.md

@@ -10,7 +10,7 @@ from typer.main import get_command
 from fedcore.cli.fedjob.main import app as fedjob_app
 from fedcore.cli.help import set_placeholders
 from fedcore.cli.main import app as fedcore_app
-from fedcore.cli.process_command import coordinator_app, relay_app, worker_app
+from fedcore.cli.process_command import coordinator_app, worker_app
 
 HEADER = """\
 # Command line
@@ -26,7 +26,7 @@ Every command also accepts `--help`.
 def programs() -> dict[str, TyperGroup]:
     """Return both programs by name, including the commands that ``fedcore`` builds only when they run."""
     fedcore = get_command(fedcore_app)
-    for name, app in {"coordinator": coordinator_app(), "worker": worker_app(), "relay": relay_app()}.items():
+    for name, app in {"coordinator": coordinator_app(), "worker": worker_app()}.items():
         fedcore.commands[name] = get_command(app)
         fedcore.commands[name].name = name
     return {"fedcore": fedcore, "kubectl fedjob": get_command(fedjob_app)}

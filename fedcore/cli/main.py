@@ -49,7 +49,7 @@ class _FedcoreGroup(HintingGroup):
         "Inspect": ("list", "watch", "why", "logs", "report", "compare"),
         "Use a model": ("predict", "evaluate", "export"),
         "Several organizations": ("hub", "submit", "site", "stats", "privacy"),
-        "Advanced": ("coordinator", "worker", "relay", "token", "crd"),
+        "Advanced": ("coordinator", "worker", "token", "crd"),
     }
 
 
@@ -713,14 +713,6 @@ def worker(context: typer.Context) -> None:
     from fedcore.cli.process_command import worker_app
 
     worker_app()(context.args, prog_name="fedcore worker")
-
-
-@app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
-def relay(context: typer.Context) -> None:
-    """Start a relay, which joins a job for many devices."""
-    from fedcore.cli.process_command import relay_app
-
-    relay_app()(context.args, prog_name="fedcore relay")
 
 
 if __name__ == "__main__":

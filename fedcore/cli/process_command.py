@@ -1,4 +1,4 @@
-"""``fedcore coordinator``, ``fedcore worker`` and ``fedcore relay``, whose options are generated from `ProcessOptions` models."""
+"""``fedcore coordinator`` and ``fedcore worker``, whose options are generated from `ProcessOptions` models."""
 
 from __future__ import annotations
 
@@ -65,22 +65,6 @@ def worker_app() -> typer.Typer:
 
     summary = "Start one worker of a job. Its data files stay on this machine; weights and metrics are sent to the coordinator."
     return _app(WorkerOptions, start, summary, "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task")
-
-
-def relay_app() -> typer.Typer:
-    """Return the command ``fedcore relay``."""
-    from fedcore.relay.options import RelayOptions
-
-    def start(options: RelayOptions) -> int:
-        from fedcore.relay.runner import run
-
-        return run(options)
-
-    summary = (
-        "Aggregate many devices and join a job as one worker. The devices download the model from the relay, which uploads the mean "
-        "of their updates."
-    )
-    return _app(RelayOptions, start, summary, "fedcore relay --coordinator http://127.0.0.1:8470 --devices 3 --host 127.0.0.1 --port 8471")
 
 
 def _app(options: type[Options], start: Callable[[Options], int], summary: str, example: str) -> typer.Typer:

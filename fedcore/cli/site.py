@@ -439,7 +439,8 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
         steward.request_trial(chosen.id)
         while (chosen := steward.job(chosen.id)).trial is None or chosen.trial.at < began or chosen.trial.state == "running":
             if chosen.state == "ended" or chosen.trial_refused_at >= began:
-                raise ValueError(f"{job} cannot be tried: it is {chosen.state} ({chosen.why or 'its data is on devices'})")
+                why = f" ({chosen.why})" if chosen.why else ""
+                raise ValueError(f"{job} cannot be tried: it is {chosen.state}{why}")
             if (unused := lock_file(steward.store.run_lock)) is not None:
                 os.close(unused)
                 raise ValueError("the trial will run when you start fedcore site run")

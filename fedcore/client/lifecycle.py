@@ -1,13 +1,13 @@
 """One client's steps in a round: restore its state, train, transform and encode the update, and save the new state.
 
-A worker runs one `Client`, and a simulation process runs many. A relay runs one whose training step is a round of its devices. Since all of
-them share this code, a job gives the same result however it is run.
+A worker runs one `Client`, and a simulation process runs many. Since both share this code, a job gives the same result however
+it is run.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
@@ -20,7 +20,6 @@ from fedcore.aggregation.transforms.clipping import Clipping
 from fedcore.aggregation.transforms.registry import make_transforms
 from fedcore.aggregation.transforms.transform import Transform
 from fedcore.client.state import StateStore, read_array
-from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
 
 if TYPE_CHECKING:
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Abilities, Activity
+    from fedcore.client.task_runner import TaskRunner
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.tasks.task import Task, Weights
 
@@ -51,29 +51,6 @@ class Contribution:
     """Set instead of ``body`` if the update has to be masked before it leaves the worker."""
     weights: memoryview | None = None
     """The update as a safetensors file, before it was compressed or sealed. It is for the site's own records."""
-
-
-class Trainer(Protocol):
-    """The source of a client's results: the user's task (`TaskRunner`), or the devices behind a relay."""
-
-    @property
-    def abilities(self) -> Abilities:
-        """What the worker registers with."""
-
-    def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
-        """Create the initial weights."""
-
-    def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> UpdateReport:
-        """Train from the weights in ``file``, and overwrite them with the result.
-
-        With a strategy's ``request``, the weights come from the request, and ``file`` is the blank reply to fill in.
-        """
-
-    def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
-        """Evaluate the weights in ``file``."""
-
-    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
-        """Hand over the final weights in ``file``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,48 +88,31 @@ class Client:
 
     Parameters
     ----------
-    trainer : Trainer
-        Trains and evaluates.
+    runner : TaskRunner
+        Runs the user's task. The current content of its ``context.state`` is taken as the initial state.
     pipeline : Pipeline
         Transforms and encodes its results.
     state_dir : Path
         Directory for the snapshots of the state. It persists across restarts.
-    state : dict of ndarray, optional
-        The task's ``context.state``. Its current content is taken as the initial state.
-    accepted : callable (round), optional
-        Called once the update of a round is known to have been aggregated.
     """
 
-    def __init__(
-        self,
-        trainer: Trainer,
-        pipeline: Pipeline,
-        state_dir: Path,
-        state: Weights | None = None,
-        accepted: Callable[[int], None] | None = None,
-    ) -> None:
-        self._trainer = trainer
+    def __init__(self, runner: TaskRunner, pipeline: Pipeline, state_dir: Path) -> None:
+        self._runner = runner
         self._pipeline = pipeline
         self._store = StateStore(state_dir)
-        self._state = {} if state is None else state
+        self._state = runner.state
         self._initial = {_TASK + name: np.array(value) for name, value in self._state.items()}
-        self._accepted = accepted
         self._has_snapshot = self._lost_state = False
-
-    @classmethod
-    def of_runner(cls, runner: TaskRunner, pipeline: Pipeline, state_dir: Path) -> Self:
-        """Return a client for the user's task."""
-        return cls(runner, pipeline, state_dir, runner.state, runner.accepted if runner.wants_accepted else None)
 
     @property
     def abilities(self) -> Abilities:
         """What the worker registers with."""
-        return self._trainer.abilities
+        return self._runner.abilities
 
     @property
-    def task(self) -> Task | None:
-        """The user's task; None for a relay."""
-        return self._trainer.task if isinstance(self._trainer, TaskRunner) else None
+    def task(self) -> Task:
+        """The user's task."""
+        return self._runner.task
 
     def prepare(self, order: TaskOrder) -> None:
         """Restore the state that the task needs for this order, without carrying the order out."""
@@ -160,7 +120,7 @@ class Client:
 
     def initialize(self, order: TaskOrder) -> Contribution:
         """Create the initial weights."""
-        file, report = self._trainer.initialize(order)
+        file, report = self._runner.initialize(order)
         return Contribution(report, file.body)
 
     def train(self, order: TaskOrder, file: WeightsFile, activity: Activity, request: RequestFile | None = None) -> Contribution | None:
@@ -170,7 +130,7 @@ class Client:
         """
         carried = self._restore(order)
         base = ModelBytes(file.layout, scratch_copy(file.body) if self._pipeline.needs_base else memoryview(b""))
-        report = self._flag_lost_state(self._trainer.train(order, file, activity, request))
+        report = self._flag_lost_state(self._runner.train(order, file, activity, request))
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
@@ -186,7 +146,7 @@ class Client:
         if isinstance(body, Rejected):
             return Contribution(report.model_copy(update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}))
         snapshot = _prefixed(_TASK, self._state) | _prefixed(_UPLOAD, update.state)
-        if snapshot or self._has_snapshot or self._initial or self._accepted is not None:
+        if snapshot or self._has_snapshot or self._initial or self._runner.wants_accepted:
             self._store.write(order.round, snapshot)
             report = report.model_copy(update={"has_state": True}) if snapshot else report
         if isinstance(body, SealedUpdate):
@@ -196,12 +156,12 @@ class Client:
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._flag_lost_state(self._trainer.evaluate(order, file))
+        return self._flag_lost_state(self._runner.evaluate(order, file))
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._flag_lost_state(self._trainer.finish(order, file))
+        return self._flag_lost_state(self._runner.finish(order, file))
 
     def _flag_lost_state(self, report: UpdateReport) -> UpdateReport:
         return report.model_copy(update={"lost_state": True}) if self._lost_state else report
@@ -214,9 +174,9 @@ class Client:
             return self._load(self._initial)
         for number, pending in snapshots:
             if pending:
-                if self._accepted is not None:
+                if self._runner.wants_accepted:
                     self._load(self._store.read(number, pending=True))
-                    self._accepted(number)
+                    self._runner.accepted(number)
                 self._store.commit(number)
         return self._load(self._store.read(snapshots[-1][0]))
 

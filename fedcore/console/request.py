@@ -48,8 +48,7 @@ class JobRequest:
     def can_approve(self) -> bool:
         """Whether approval is offered. Built-in code must have passed its trial, and code from a hub must have arrived."""
         job = self.job
-        cannot_be_tried = "trial" not in job.needs and 0 < self.decisions.trial_requested_at <= job.trial_refused_at  # as with a relay
-        has_passed = cannot_be_tried if job.trial is None else job.trial.state == "passed"
+        has_passed = job.trial is not None and job.trial.state == "passed"
         return self.needs_consent and "archive" not in job.needs and (job.source != "built-in" or has_passed)
 
     @property

@@ -331,8 +331,8 @@ class Aggregator:
         self.begin(written.stored)
         return written
 
-    async def adopt(self, source: Upload | None, state: Mapping[str, Any], version: int = 0) -> WrittenVersion:
-        """Store an upload as a global model: the initial weights, or a model that a relay has downloaded.
+    async def adopt(self, source: Upload | None, state: Mapping[str, Any]) -> WrittenVersion:
+        """Store an upload as the initial global model.
 
         ``source`` may be None only in a job with a strategy.
 
@@ -341,22 +341,20 @@ class Aggregator:
         OSError, InvalidResultError
             As for `close`.
         """
-        if self._merging is not None:
-            await self._merging
         began, waited = time.monotonic(), self._versions.waited_s
-        stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state, version)
+        stored, sha256 = await asyncio.get_running_loop().run_in_executor(self._thread, self._adopt, source, state)
         if source is not None:
             self._release(source)
         self.begin(stored)
         return WrittenVersion(stored, 0.0, time.monotonic() - began, self._versions.waited_s - waited, sha256)
 
-    def _adopt(self, source: Upload | None, state: Mapping[str, Any], version: int) -> tuple[StoredVersion, str]:
-        stored = self._store_initial(None if source is None else StoredFile(source.checked, source.file.readinto_at), state, version)
+    def _adopt(self, source: Upload | None, state: Mapping[str, Any]) -> tuple[StoredVersion, str]:
+        stored = self._store_initial(None if source is None else StoredFile(source.checked, source.file.readinto_at), state)
         return stored, self._hash(stored.path)
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any], version: int) -> StoredVersion:
+    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
         assert file is not None
-        return self._versions.adopt(file, file.checked.layout.file_bytes, state, version)
+        return self._versions.adopt(file, file.checked.layout.file_bytes, state)
 
     def _hash(self, path: Path) -> str:
         """Return the SHA-256 that workers compare in secure aggregation. The fast checksum that identifies a model could be forged."""

@@ -80,7 +80,7 @@ class Api:
     token_key : str
         The key with which the workers' tokens were created (`fedcore.protocol.auth.tokens`); if it is empty, any worker may join.
     sites : SiteApi, optional
-        Answers the calls of ``fedcore site run``. A relay has none.
+        Answers the calls of ``fedcore site run``.
     """
 
     def __init__(self, runtime: Runtime, token_key: str, sites: SiteApi | None = None) -> None:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.engine.checkpoint import EngineState
-    from fedcore.engine.driver import Driver
     from fedcore.engine.feature import Feature
     from fedcore.privacy.client_level.curator import Curator
     from fedcore.privacy.secure_aggregation.rounds import HeldSum
@@ -101,7 +100,7 @@ def build_engine(
     return engine
 
 
-def model_selection(engine: Driver) -> SelectionState:
-    """Return the best and the latest evaluation of a job. A relay has none."""
+def model_selection(engine: Engine) -> SelectionState:
+    """Return the best and the latest evaluation of a job."""
     feature = engine.feature(ModelSelection)
     return SelectionState() if feature is None else feature.selection

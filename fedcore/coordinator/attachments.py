@@ -31,7 +31,7 @@ class Attachments:
     def __init__(self, versions: CheckpointStore) -> None:
         self._versions = versions
         self._model = (-1, "")
-        """Version and checksum of the cached model. The version alone is not enough, because a relay may write the same one twice."""
+        """Version and checksum of the cached model. The version alone is not enough, because a strategy's request may be renewed."""
         self._files: dict[str, bytes | None] = {}
         """That model's files, by download path. None for a file that is too large or missing."""
 

@@ -17,14 +17,19 @@ def _split_names(given: str | Sequence[str]) -> tuple[str, ...]:
     return split_names([given] if isinstance(given, str) else given)
 
 
-class ServerOptions(ProcessOptions):
-    """Options of a process that serves workers."""
+class CoordinatorOptions(ProcessOptions):
+    """Options of a coordinator."""
 
     VARIABLES: ClassVar[dict[str, str]] = {
         "token_key": "FEDCORE_TOKEN_KEY_FILE",
         "tls_cert": "FEDCORE_TLS_CERT_FILE",
         "tls_key": "FEDCORE_TLS_KEY_FILE",
+        "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
+        "tracker": "FEDCORE_TRACKERS",
     }
+    INTERNAL: ClassVar[frozenset[str]] = frozenset(
+        {"attempt", "termination_file", "lifeline_fd", "events_fd", "strategy_fd", "project_archive"}
+    )
 
     host: str = ALL_INTERFACES
     """Address to listen on. The default is all interfaces, with IPv4 and, if the machine has it, IPv6."""
@@ -38,34 +43,6 @@ class ServerOptions(ProcessOptions):
     """Private key of the certificate (PEM, without a passphrase)."""
     insecure: bool = False
     """Serve other machines without tokens or TLS. Anyone who can reach the port can join, or read tokens and weights."""
-
-    @model_validator(mode="after")
-    def _need_both_tls_files(self) -> Self:
-        if (self.tls_cert is None) != (self.tls_key is None):
-            raise ValueError("--tls-cert and --tls-key must be given together")
-        return self
-
-    @model_validator(mode="after")
-    def _require_authentication(self) -> Self:
-        missing = [flags for file, flags in ((self.token_key, "--token-key"), (self.tls_cert, "--tls-cert with --tls-key")) if file is None]
-        if missing and not self.insecure and not is_loopback(self.host):
-            ways = "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust everyone on the network"
-            raise ValueError(f"other machines can reach --host {self.host}: pass {' and '.join(missing)}; or {ways}")
-        return self
-
-
-class CoordinatorOptions(ServerOptions):
-    """Options of a coordinator."""
-
-    VARIABLES: ClassVar[dict[str, str]] = {
-        **ServerOptions.VARIABLES,
-        "job": "FEDCORE_JOB_FILE",  # in a pod FEDCORE_JOB is the job's name
-        "tracker": "FEDCORE_TRACKERS",
-    }
-    INTERNAL: ClassVar[frozenset[str]] = frozenset(
-        {"attempt", "termination_file", "lifeline_fd", "events_fd", "strategy_fd", "project_archive"}
-    )
-
     job: Path
     """Job file (YAML or JSON). Changes take effect while the job runs."""
     run_dir: Path
@@ -100,3 +77,17 @@ class CoordinatorOptions(ServerOptions):
     """Kubernetes namespace of the job, for the commands that the live page suggests."""
     metrics_monitored: bool = False
     """Wait for a final scrape after the job ends, even if Prometheus has not scraped yet."""
+
+    @model_validator(mode="after")
+    def _need_both_tls_files(self) -> Self:
+        if (self.tls_cert is None) != (self.tls_key is None):
+            raise ValueError("--tls-cert and --tls-key must be given together")
+        return self
+
+    @model_validator(mode="after")
+    def _require_authentication(self) -> Self:
+        missing = [flags for file, flags in ((self.token_key, "--token-key"), (self.tls_cert, "--tls-cert with --tls-key")) if file is None]
+        if missing and not self.insecure and not is_loopback(self.host):
+            ways = "--host 127.0.0.1 if all workers are on this machine, or --insecure if you trust everyone on the network"
+            raise ValueError(f"other machines can reach --host {self.host}: pass {' and '.join(missing)}; or {ways}")
+        return self

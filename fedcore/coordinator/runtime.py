@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.event_log import EventLog
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
-    from fedcore.engine.driver import Driver
+    from fedcore.engine.engine import Engine
 
 _MAX_MESSAGE_CHARS = 2000
 
@@ -56,12 +56,12 @@ class Runtime:
 
     Parameters
     ----------
-    engine : Driver
-        The engine of a job or of a relay.
+    engine : Engine
+        Decides what happens in the job.
     versions, event_log, spool
         Parts of the run directory.
-    result_writer : ResultWriter or None
-        Writes the files at the end. A relay has none.
+    result_writer : ResultWriter
+        Writes the files at the end.
     counters : Counters
         Counters for the metrics.
     scrapes : ScrapeTracker
@@ -82,11 +82,11 @@ class Runtime:
 
     def __init__(
         self,
-        engine: Driver,
+        engine: Engine,
         versions: CheckpointStore,
         event_log: EventLog,
         spool: Spool,
-        result_writer: ResultWriter | None,
+        result_writer: ResultWriter,
         counters: Counters,
         scrapes: ScrapeTracker,
         *,
@@ -278,8 +278,7 @@ class Runtime:
 
     def write_result(self, end: msg.JobEnd) -> None:
         """Write the final files, and start to commit them."""
-        if self._result_writer is not None:
-            self._result_writer.write(end)
+        self._result_writer.write(end)
         self._end_committed = self._commit_end()
 
     def _background(self, work: Coroutine[Any, Any, None]) -> None:

@@ -176,8 +176,8 @@ class StrategyAggregator(Aggregator):
         self.begin(written.stored)
         return written
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any], version: int) -> StoredVersion:
-        return self._step(version, state, [] if file is None else [_read(file)], [])
+    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
+        return self._step(0, state, [] if file is None else [_read(file)], [])
 
     def _store(
         self, version: int, state: Mapping[str, Any], last: Sequence[UpdateFile], sync: Callable[[], None]

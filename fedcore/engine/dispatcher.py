@@ -1,4 +1,4 @@
-"""Answer the workers' calls and route them to the current stage. Both jobs and relays are built on this."""
+"""Answer the workers' calls and route them to the current stage."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ _ROUND_STAGES = (Stage.OPEN, Stage.SUMMING, Stage.CLOSING)
 
 
 class Dispatcher:
-    """Runs one stage with the workers, then returns to BETWEEN. Its owner, a `Driver`, decides which stage comes next.
+    """Runs one stage with the workers, then returns to BETWEEN. The `Engine` decides which stage comes next.
 
-    The owner starts a stage with `Initialization.begin`, `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and
+    The engine starts a stage with `Initialization.begin`, `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and
     collects the effects with `run`.
 
     Parameters
@@ -87,7 +87,7 @@ class Dispatcher:
 
     # -- inputs in, effects out ------------------------------------------------------------------------------------------------------------
 
-    def handle(self, event: msg.SharedInput, now: float) -> None:
+    def handle(self, event: msg.DispatcherInput, now: float) -> None:
         """Handle an input. Call `run` afterwards."""
         state = self._state
         self._was_asked = isinstance(event, _QUESTIONS) and state.stage in _ROUND_STAGES
@@ -128,7 +128,7 @@ class Dispatcher:
     def run(self, advance: Callable[[float], None], now: float) -> list[msg.Effect]:
         """Apply all consequences of the last input and of the time that has passed, and return the effects.
 
-        ``advance`` is the owner's transition function. It makes at most one transition per call, and is called until the state settles.
+        ``advance`` is the engine's transition function. It makes at most one transition per call, and is called until the state settles.
         """
         state, self._now = self._state, now
         changed = self._propagate(now)
@@ -155,7 +155,7 @@ class Dispatcher:
         return all(isinstance(effect, msg.Answer) and isinstance(effect.reply, msg.UploadAnswer) for effect in self._state.effects)
 
     def advance(self, now: float) -> None:
-        """Advance the startup, the initialization or the round. The owner advances `final`, because it needs the result."""
+        """Advance the startup, the initialization or the round. The engine advances `final`, because it needs the result."""
         if self._state.stage is Stage.STARTING:
             self.startup.advance(now)
         elif self._state.stage is Stage.INIT:
@@ -164,7 +164,7 @@ class Dispatcher:
             self.training.advance(now)
 
     def next_deadline(self, *limits: float | None) -> float | None:
-        """Return when the next `Tick` is needed, or None. ``limits`` are the times at which the owner would end the job."""
+        """Return when the next `Tick` is needed, or None. ``limits`` are the times at which the engine would end the job."""
         if self._stage_deadline is None:
             self._stage_deadline = self._find_stage_deadline(limits)
         expiry, timeout = self.sessions.polls.next_expiry(), self.sessions.next_timeout()

@@ -76,8 +76,8 @@ class Initialization:
         if worker.index != self._chosen or TaskKind.INIT not in worker.kinds:
             return None
         work = WorkOrder(epochs=0, deadline_seconds=self._state.remaining_seconds(now))
-        seed, max_bytes = init_seed(self._state.spec.seed), self._state.spec.workers.max_initial_bytes
-        return TaskOrder(kind=TaskKind.INIT, work=work, seed=seed, layout_only=self._layout_only, max_bytes=max_bytes)
+        seed = init_seed(self._state.spec.seed)
+        return TaskOrder(kind=TaskKind.INIT, work=work, seed=seed, layout_only=self._layout_only)
 
     def adopt(self, upload: str) -> None:
         """Store an upload as version 0, see `AdoptInitial`. ``upload`` is "" if there is none."""

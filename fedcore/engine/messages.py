@@ -187,7 +187,7 @@ class Tick:
     """The time of `Engine.next_deadline` has come."""
 
 
-SharedInput: TypeAlias = (
+DispatcherInput: TypeAlias = (
     RegisterWorker
     | RequestTask
     | Heartbeat
@@ -204,8 +204,8 @@ SharedInput: TypeAlias = (
     | ReviveWorker
     | Tick
 )
-"""Inputs that mean the same for a job and for a relay."""
-Input: TypeAlias = SharedInput | ChangeSpec | EndJob
+"""Inputs that the engine passes on to its dispatcher."""
+Input: TypeAlias = DispatcherInput | ChangeSpec | EndJob
 
 
 @dataclass(frozen=True, slots=True)

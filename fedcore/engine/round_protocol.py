@@ -31,7 +31,7 @@ class Aggregate(NamedTuple):
 
 
 class RoundProtocol(Feature, ABC):
-    """Decides how accepted answers become an aggregate. A job or a relay owns exactly one.
+    """Decides how accepted answers become an aggregate. A job has exactly one.
 
     A protocol may need an *exchange*: further orders and answers after the workers have trained or evaluated, such as the key sharing and
     unmasking of secure aggregation. The workers in an exchange are its *members*. A protocol without an exchange implements only the

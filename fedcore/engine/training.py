@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from fedcore.engine import messages as msg
 from fedcore.engine import workload as wl
@@ -26,18 +26,9 @@ if TYPE_CHECKING:
     from fedcore.engine.state import SharedState
     from fedcore.protocol.events import Event
     from fedcore.protocol.messages import UpdateReport
-    from fedcore.spec import Workload
 
 _RECENT_ROUNDS = 5
 """Number of closed rounds that the progress lists."""
-
-
-class RoundPlan(NamedTuple):
-    """The seed and workload of a round. A job takes them from its spec, and a relay from the order that it forwards."""
-
-    seed: int
-    """The seed from which the seeds of the workers' tasks are derived."""
-    workload: Workload
 
 
 class TrainingRounds:
@@ -66,7 +57,6 @@ class TrainingRounds:
         self._features = features
         self._evaluators = evaluators
         self._checkpoint = checkpoint
-        self._plan = RoundPlan(state.spec.seed, state.spec.workload)
         self._closing_events: list[Event] = []
         self._unresponsive: set[int] = set()
         """Indexes of the workers that have missed a round's deadline and not asked for a task since. They may be hung."""
@@ -79,11 +69,10 @@ class TrainingRounds:
 
     # -- opening, and the orders of the participants ---------------------------------------------------------------------------------------
 
-    def open(self, now: float, *, evaluate: bool, plan: RoundPlan | None = None) -> None:
-        """Open the next round. With ``evaluate``, participants evaluate its base before they train. ``plan`` overrides the spec's."""
+    def open(self, now: float, *, evaluate: bool) -> None:
+        """Open the next round. With ``evaluate``, participants evaluate its base before they train."""
         state, model = self._state, self._state.model
         assert model is not None
-        self._plan = plan or self._plan
         state.failures.clear()
         state.enter(Stage.OPEN, now)
         current = state.round = Round(model.version + 1, model.base, now, evaluate_base=evaluate)
@@ -106,18 +95,18 @@ class TrainingRounds:
         )
 
     def _cohort(self, indexes: Iterable[int]) -> wl.Cohort:
-        if self._plan.workload.policy != "deadline":
+        if self._state.spec.workload.policy != "deadline":
             return wl.Cohort(None)
-        return wl.cohort(self._plan.workload, [self.paces[index] for index in indexes if index in self.paces])
+        return wl.cohort(self._state.spec.workload, [self.paces[index] for index in indexes if index in self.paces])
 
     def _join(self, worker: Worker, cohort: wl.Cohort, *, waited_for: bool) -> Participant:
-        epochs = wl.assign(self._plan.workload, self.paces.get(worker.index, wl.Pace()), cohort, whole=worker.whole_epochs)
+        epochs = wl.assign(self._state.spec.workload, self.paces.get(worker.index, wl.Pace()), cohort, whole=worker.whole_epochs)
         participant = self._round.participants[worker.index] = Participant(epochs, waited_for)
         self._set_grace(worker, participant)
         return participant
 
     def _set_grace(self, worker: Worker, participant: Participant) -> None:
-        has_least_work = wl.is_least(self._plan.workload, participant.epochs, whole=worker.whole_epochs)
+        has_least_work = wl.is_least(self._state.spec.workload, participant.epochs, whole=worker.whole_epochs)
         participant.has_long_grace = has_least_work and worker.index not in self._unresponsive
 
     def _participant(self, worker: Worker, now: float) -> Participant:
@@ -150,7 +139,7 @@ class TrainingRounds:
             round=current.number,
             base=state.model.to_wire(),
             work=WorkOrder(epochs=participant.epochs, deadline_seconds=state.remaining_seconds(now)),
-            seed=task_seed(self._plan.seed, worker.index, current.number),
+            seed=task_seed(self._state.spec.seed, worker.index, current.number),
             evaluate=evaluate,
             counted=state.counted.get(worker.index, state.model.version),
         )
@@ -337,7 +326,7 @@ class TrainingRounds:
         return [(worker.index, participants[worker.index]) for worker in self._state.members.live() if worker.index in participants]
 
     def _adjust_workload(self, now: float) -> None:
-        workload = self._plan.workload
+        workload = self._state.spec.workload
         for index, participant in self._live_participants():
             pace = self.paces.get(index, wl.Pace())
             if participant.answered is Answered.ACCEPTED and not participant.is_late:  # with more work, a late one would miss a round

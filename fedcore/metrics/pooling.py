@@ -1,4 +1,4 @@
-"""Combine the metrics of several clients. The coordinator, simulation processes and relays all do it here."""
+"""Combine the metrics of several clients. The coordinator and simulation processes both do it here."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.metrics.kinds import KINDS
-from fedcore.metrics.statistic import MAX_ENTRIES, MIN_SITE_SUPPORT, Statistic, add_statistics, reveals_scores
+from fedcore.metrics.statistic import MAX_ENTRIES, Statistic, add_statistics, reveals_scores
 from fedcore.protocol.intervals import NoInterval, Uncertainty
 from fedcore.protocol.messages import MAX_METRICS
 
@@ -77,12 +77,6 @@ class ClientMetrics(NamedTuple):
         """The values, with NaN for each metric that has failed."""
         return self.metrics | dict.fromkeys(self.failed, math.nan)
 
-    def as_one_site(self) -> ClientMetrics:
-        """Return a copy whose values are those of the statistics, unless too few records are behind them."""
-        pooled = self.pool(MIN_SITE_SUPPORT)
-        samples = {name: count for name, count in (self.metric_samples or {}).items() if name not in (self.statistics or ())}
-        return self._replace(metrics=pooled.values, metric_samples=samples)
-
     def find_intervals(self, names: Iterable[str], *, noisy: bool = False) -> dict[str, Uncertainty]:
         """Return the 95% confidence interval of each of these metrics, or why it has none."""
         if noisy:
@@ -92,10 +86,10 @@ class ClientMetrics(NamedTuple):
             name: Statistic.from_text(texts[name]).interval() if name in texts else given.get(name, NoInterval.ONLY_VALUE) for name in names
         }
 
-    def pool(self, min_support: int = 0) -> PooledMetrics:
+    def pool(self) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
         statistics = {name: Statistic.from_text(text) for name, text in (self.statistics or {}).items()}
-        pooled = {name: value for name, statistic in statistics.items() if (value := statistic.value(min_support)) is not None}
+        pooled = {name: value for name, statistic in statistics.items() if (value := statistic.value()) is not None}
         means = {name: value for name, value in self.metrics.items() if name not in statistics}
         details = {name: detail for name, statistic in statistics.items() if (detail := statistic.detail()) is not None}
         resolution = {

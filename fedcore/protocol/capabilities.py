@@ -22,7 +22,6 @@ class Capability(Enum):
     PUBLIC_SAMPLE = "a sample of fixed size that may be published"
     PUBLIC_NORMS = "to publish something about the norm of each update"
     EXACT_TRAINING = "to train and evaluate without noise"
-    OWN_TASK = "a worker that runs the task itself"
     BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
     PLAIN_AGGREGATE = "an aggregate to step towards"
     TRAIN_ONLY = "all replies to come from train"
@@ -30,7 +29,6 @@ class Capability(Enum):
     ROUNDED_MODEL = "to round the global model"
     PRIVATE_STEPS = "a task that FedCore can add noise to"
     EARLY_STOP = "to stop training after an evaluation"
-    OWN_REPLY = "each client to send its own reply"
     LOCAL_NOISE = "workers that add noise themselves"
     EXACT_METRICS = "to publish exact metrics"
 

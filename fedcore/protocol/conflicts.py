@@ -24,7 +24,6 @@ SECURE_AGGREGATION = Option(
 )
 SIMULATION = Option(
     "simulation",
-    needs={Capability.OWN_TASK},
     removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"},
 )
 OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
@@ -46,7 +45,6 @@ PRIVACY = Option(
 RECORD_PRIVACY = Option(
     "privacy.unit",
     ("record", "patient"),
-    needs_for_now={Capability.OWN_TASK},
     removes={Capability.EXACT_METRICS: "those would reveal records"},
 )
 CLIENT_PRIVACY = Option(
@@ -116,8 +114,6 @@ EXTRA_ARRAYS = Option(
     name="a request with extra",
     removes={Capability.REPEATABLE: "extra arrays, such as control variates, belong to the federated model and its clients"},
 )
-UNSUMMED_REPLIES = Option(name="a request for min, max, concat or each", needs={Capability.OWN_REPLY})
-PARTIAL_SUM = Option(name="a request for a sum with partial=True", needs_for_now={Capability.OWN_REPLY})
 
 # Flower apps
 
@@ -133,14 +129,6 @@ FLOWER_APP = Option(
 
 # Settings of one worker
 
-RELAY = Option(
-    name="a relay",
-    removes={
-        Capability.OWN_TASK: "a relay passes the work on to its devices",
-        Capability.OWN_REPLY: "a relay averages the replies of its devices, or adds those of all",
-    },
-)
-EVALUATOR = Option(name="a worker that only evaluates", needs_for_now={Capability.OWN_TASK})
 SITE_POLICY = Option(name="a site's policy or privacy ledger", needs={Capability.OWN_WORKER})
 
 

@@ -456,8 +456,6 @@ class TaskOrder(Message):
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are needed, so the tensors may be empty."""
-    max_bytes: int | None = Field(None, ge=1)
-    """For init: the size limit of the upload, if it is not `DEFAULT_MAX_INITIAL_BYTES`. A relay applies it to its devices."""
     baseline: BaselineOrder | None = None
     """For finish, with ``evaluation.baselines``."""
     rollbacks: int | None = None

@@ -237,7 +237,7 @@ class SimulatedClients:
                 except EmptyClientError:
                     self._empty.add(index)
                     return None
-                client = Client.of_runner(runner, self._pipeline, folder)
+                client = Client(runner, self._pipeline, folder)
                 if self._batching is not None:
                     self._batching.check(client)
                 if self._sums.census and client.abilities.samples_unknown:

@@ -17,11 +17,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
-from fedcore._util.process.options import is_loopback
 from fedcore._util.text import count
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.options import check_public, check_url
-from fedcore.protocol.conflicts import EVALUATOR, RECORD_PRIVACY, RELAY, find_conflicts
 from fedcore.protocol.disclosure import DATASET_NAME, Level
 from fedcore.protocol.messages import (
     DEFAULT_DELTA,
@@ -156,32 +154,6 @@ class ApprovedTerms(Model):
         return [f"its {name} is not the one that was offered" for name in changed]
 
 
-class RelaySettings(Model):
-    """A relay whose devices train instead of the site's worker. Fields and defaults match the options of ``fedcore relay``.
-
-    Relative paths are resolved against the policy file.
-    """
-
-    devices: int = Field(ge=1, le=1000)
-    host: str | None = None
-    port: int | None = Field(None, ge=1, le=65535)
-    token_key: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    quorum_percent: int | None = Field(None, ge=1, le=100)
-    grace_seconds: int | None = Field(None, ge=0, le=600)
-    max_norm: float | None = Field(None, gt=0)
-    max_samples: int | None = Field(None, ge=1, lt=2**29)
-
-    @model_validator(mode="after")
-    def _require_authentication(self) -> Self:
-        if (self.tls_cert is None) != (self.tls_key is None):
-            raise ValueError("tlsCert and tlsKey must be given together")
-        if None in {self.token_key, self.tls_cert} and not is_loopback(self.host or ""):
-            raise ValueError("other machines can reach the relay: set tokenKey, tlsCert and tlsKey, or host: 127.0.0.1")
-        return self
-
-
 class JobRule(Model):
     """Ceilings for the jobs that match a name. With an entrypoint, it also allows installed code, and may approve automatically."""
 
@@ -223,8 +195,6 @@ class JobRule(Model):
     """Clip the delta between an update and the global model to this L2 norm (docs/guides/unreliable-workers.md)."""
     evaluate_only: bool = False
     """Take part only as an external validation site (``workers.evaluators``), and never train."""
-    relay: RelaySettings | None = None
-    """Let ``fedcore site run`` start a relay for the site's devices instead of a worker (docs/guides/relays.md)."""
     approved: ApprovedTerms | None = None
     """Set by ``fedcore site run`` in the policy that it gives to the workers of a job."""
 
@@ -327,15 +297,7 @@ class JobRule(Model):
 
     def check(self, offer: Offer, installed: str) -> list[str]:
         """Return how an offer violates this rule. `SitePolicy.admit_offer` checks the rest."""
-        problems = self.check_code(offer.entrypoint, installed) + self.check_work(offer.epochs, offer.rounds) + self._check_cohort(offer)
-        return problems + ([] if self.relay is None else _check_relay(offer))
-
-
-def _check_relay(offer: Offer) -> list[str]:
-    """Return why a relay cannot take part in a job."""
-    options = [RELAY, *([EVALUATOR] if offer.evaluate_only else []), *([] if offer.privacy is None else [RECORD_PRIVACY])]
-    slots = [f"it has {len(offer.indexes)} worker slots for the site, but a relay fills only one"] if len(offer.indexes) > 1 else []
-    return slots + [conflict.refusal for conflict in find_conflicts(options)]
+        return self.check_code(offer.entrypoint, installed) + self.check_work(offer.epochs, offer.rounds) + self._check_cohort(offer)
 
 
 class Reveal(Model):
@@ -560,9 +522,7 @@ def locate_policy(policy: SitePolicy, file: Path) -> SitePolicy:
         return dataset.model_copy(update={"path": located(dataset.path), "privacy": privacy})
 
     def located_rule(rule: JobRule) -> JobRule:
-        files = {name: located(value) for name, value in rule.relay or () if isinstance(value, Path)}
-        relay = None if rule.relay is None else rule.relay.model_copy(update=files)
-        return rule.model_copy(update={"roster": located(rule.roster), "relay": relay})
+        return rule.model_copy(update={"roster": located(rule.roster)})
 
     datasets = {name: located_dataset(dataset) for name, dataset in policy.datasets.items()}
     paths = {name: dataset.path.resolve() for name, dataset in datasets.items() if dataset.path is not None}

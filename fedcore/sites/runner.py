@@ -21,7 +21,6 @@ from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import append_durably
 from fedcore._util.process.log import log_event, log_failure
-from fedcore._util.process.options import ProcessOptions
 from fedcore._util.text import printable
 from fedcore.client.exit_status import ExitReason, PublicCause, after_stop
 from fedcore.engine.restart_policy import RestartPolicy
@@ -576,12 +575,12 @@ class SiteRunner:
         assert grant is not None
         may_run = decision.state == "approved" or record.source == "built-in"
         is_needed = record.started_at is None and not is_automatic(grant, record)
-        if grant.rule.relay is not None or not may_run or not (requested or (is_needed and decision.state == "approved")):
+        if not may_run or not (requested or (is_needed and decision.state == "approved")):
             record.trial_refused_at = requested
             self._trials.cancel(record)
         else:
             self._trials.update(record, policy, grant, requested)
-        if not is_needed or grant.rule.relay is not None or decision.state == "declined":
+        if not is_needed or decision.state == "declined":
             return decision
         if may_run and record.trial is not None and record.trial.state == "passed":
             return decision
@@ -675,14 +674,9 @@ class SiteRunner:
     def _start(self, job: _Job, worker: str) -> None:
         assert job.grant is not None
         assert self._policy is not None
-        settings, offer, relay, folder = self._settings, job.offer, job.grant.rule.relay, job.folder
+        settings, offer, folder = self._settings, job.offer, job.folder
         index = _index(worker)
-        arguments = (
-            ["worker"]
-            if relay is None
-            else ["relay", *(f"{ProcessOptions.flag(name)}={value}" for name, value in relay if value is not None)]
-        )
-        arguments += ["--coordinator", job.record.hub.url + offer.path, "--coordinator-key", offer.coordinator_key]
+        arguments = ["worker", "--coordinator", job.record.hub.url + offer.path, "--coordinator-key", offer.coordinator_key]
         arguments += ["--site", settings.site, "--site-key", str(settings.key.absolute()), "--index", str(index)]
         arguments += ["--job", offer.name, f"--entrypoint={offer.entrypoint}", "--policy", str(folder / "policy.json")]
         arguments += ["--state-dir", str(folder / STATE)]

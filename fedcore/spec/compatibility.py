@@ -64,7 +64,6 @@ JOB_OPTIONS = (
     conflicts.SCRIPT,
 )
 _REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.EXTRA_ARRAYS)
-_WORKER_OPTIONS = (conflicts.RELAY, conflicts.EVALUATOR, conflicts.SITE_POLICY, conflicts.UNSUMMED_REPLIES, conflicts.PARTIAL_SUM)
 
 
 @cache
@@ -156,10 +155,10 @@ def reference_page() -> str:
         "",
         "## Settings of a worker",
         "",
-        "A worker refuses to take part in these cases. It also checks the other tables against what the coordinator tells it, and",
-        "against its own `clipNorm`. A relay that cannot answer a request declines only that request.",
+        "A worker refuses to take part in this case. It also checks the other tables against what the coordinator tells it, and",
+        "against its own `clipNorm`.",
         "",
-        *involving(_WORKER_OPTIONS),
+        *involving((conflicts.SITE_POLICY,)),
         "",
         "## Flower apps",
         "",

@@ -68,7 +68,7 @@ class Request:
         Arrays with the names, shapes and dtypes that the method must return. Their values are ignored. By default, ``weights``.
     reduce : str or mapping of str to str, default "mean"
         How replies are combined, for all arrays or by name. ``mean`` is weighted by samples and keeps the dtype. ``sum`` gives float64 or
-        int64. Both are exact, and work with secure aggregation, simulation and relays. ``min``, ``max``, ``concat`` (along the first axis,
+        int64. Both are exact, and work with secure aggregation and simulation. ``min``, ``max``, ``concat`` (along the first axis,
         of any length) and ``each`` (stacked along a new first axis) need every single reply, and must be declared in
         `Strategy.needs_each_reply`.
     clients : sequence of int, or None
@@ -101,7 +101,7 @@ class Replies(Mapping[str, NDArray[Any]]):
     samples : int, default 0
         Number of training samples of the clients that took part.
     count : int, default 0
-        Number of those clients. A relay counts as one.
+        Number of those clients.
     clients : sequence of int, or None
         Their indexes, in ascending order, which is the order of ``concat`` and ``each``. None in a simulation.
     client_samples : sequence of int, or None

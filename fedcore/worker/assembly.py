@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.registry import COMPRESSING
 from fedcore.aggregation.transforms.clipping import Clipping
 from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.client.lifecycle import Client, Pipeline, Trainer
+from fedcore.client.lifecycle import Client, Pipeline
 from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir
 from fedcore.privacy.secure_aggregation.client import SecureAggregationClient, demand_masks
@@ -23,7 +23,6 @@ from fedcore.worker.contract import keep_contract
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
     from threading import Event
 
     from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -32,24 +31,9 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.sites.gate.gate import Gate
     from fedcore.tasks.task import Context, Task
-    from fedcore.worker.heartbeat import HeartbeatThread
 
 
-class Devices(Trainer, Protocol):
-    """The trainer of a relay."""
-
-    @property
-    def max_norm(self) -> float | None:
-        """The relay's own limit on the norm of a device's update, if it has one."""
-
-    def start(self, welcome: Welcome, state_dir: Path, heartbeat: HeartbeatThread) -> None:
-        """Serve the devices, and return when enough of them are ready."""
-
-    def close(self, status: ExitStatus) -> None:
-        """Stop serving them."""
-
-
-def options_in_effect(welcome: Welcome, options: WorkerOptions, devices: Devices | None) -> list[Option]:
+def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
     """Return the options that apply to a worker: those of the job, as far as the welcome shows them, and the worker's own."""
     has_other_methods = welcome.methods not in (None, ["train"])
     clips = welcome.clip_norm is not None or (options.clip_norm is not None and welcome.evaluator is None)
@@ -59,7 +43,7 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions, devices: Devices
         conflicts.SIMULATION: welcome.client_sums is not None,
         conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
         conflicts.MAX_CHANGE: welcome.encoding is not None and welcome.encoding.max_change is not None,
-        conflicts.MAX_NORM: any(part is not None and part.max_norm is not None for part in (limits, devices)),
+        conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,
         conflicts.RECORD_PRIVACY: welcome.privacy is not None,
         conflicts.STRATEGY: welcome.methods is not None,
@@ -68,8 +52,6 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions, devices: Devices
         conflicts.BASELINES: welcome.baselines,
         conflicts.SITES: options.site,
         conflicts.SCRIPT: is_script(options.entrypoint),
-        conflicts.RELAY: devices is not None,
-        conflicts.EVALUATOR: welcome.evaluator is not None,
         conflicts.SITE_POLICY: options.policy or options.privacy_ledger,
         **{codec.option: name == welcome.compression for name, codec in COMPRESSING.items()},
         **{kind.option: path in welcome.transforms or (kind is Clipping and clips) for path, kind in TRANSFORMS.items()},
@@ -107,33 +89,22 @@ def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
 
 
 def assemble(
-    trainer: Callable[[Context], Task] | Devices,
-    welcome: Welcome,
-    options: WorkerOptions,
-    gate: Gate,
-    heartbeat: HeartbeatThread,
-    stopping: Event,
+    create_task: Callable[[Context], Task], welcome: Welcome, options: WorkerOptions, gate: Gate, stopping: Event
 ) -> tuple[Client | SimulatedClients, Protection, BaselineTrainer | None]:
-    """Return the worker's client or simulated clients, the protocol that protects their updates, and the baseline trainer, if any.
-
-    ``trainer`` is an entrypoint, or a relay's devices.
-    """
+    """Return the worker's client or simulated clients, the protocol that protects their updates, and the baseline trainer, if any."""
     pipeline = Pipeline.of_job(welcome, options.clip_norm, gate.weight)
-    if callable(trainer) and welcome.client_sums is not None:
-        clients = SimulatedClients(trainer, welcome, options, pipeline, welcome.client_sums)
-        return clients, Protection(), BaselineTrainer(trainer, welcome, options, clients.evaluate_each) if welcome.baselines else None
+    if welcome.client_sums is not None:
+        clients = SimulatedClients(create_task, welcome, options, pipeline, welcome.client_sums)
+        return clients, Protection(), BaselineTrainer(create_task, welcome, options, clients.evaluate_each) if welcome.baselines else None
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
         keep_contract(state_dir, welcome, has_demands=options.has_demands)
     protection = Protection() if welcome.masking is None else SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
     gate.open(protection)
     pipeline = replace(pipeline, codec=protection.codec or pipeline.codec)
-    if callable(trainer):
-        client = Client.of_runner(runner_class(welcome)(trainer, welcome, options, state_dir, gate.rounded), pipeline, state_dir)
+    client = Client(runner_class(welcome)(create_task, welcome, options, state_dir, gate.rounded), pipeline, state_dir)
 
-        def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
-            return {welcome.index: client.evaluate(order, file.copy())}
+    def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
+        return {welcome.index: client.evaluate(order, file.copy())}
 
-        return client, protection, BaselineTrainer(trainer, welcome, options, evaluate, state_dir) if welcome.baselines else None
-    trainer.start(welcome, state_dir, heartbeat)
-    return Client(trainer, pipeline, state_dir), protection, None
+    return client, protection, BaselineTrainer(create_task, welcome, options, evaluate, state_dir) if welcome.baselines else None

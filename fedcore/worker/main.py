@@ -15,28 +15,25 @@ from fedcore.worker.watchdog import run_watched
 
 if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
-    from fedcore.worker.assembly import Devices
     from fedcore.worker.stalls import StallTimer
 
 
-def run(options: WorkerOptions, devices: Devices | None = None) -> int:
+def run(options: WorkerOptions) -> int:
     """Run one worker to its end and return the exit code. Call it once, from the main thread of the process.
 
-    This function forks a watchdog, and returns in both processes (see `fedcore.worker.watchdog`). A relay does not train, and so runs
-    without one.
+    This function forks a watchdog, and returns in both processes (see `fedcore.worker.watchdog`).
     """
-    return run_watched(options, _work) if devices is None else _work(options, None, devices)
+    return run_watched(options, _work)
 
 
-def _work(options: WorkerOptions, timer: StallTimer | None, devices: Devices | None = None) -> int:
+def _work(options: WorkerOptions, timer: StallTimer) -> int:
     signals = SignalHandler(options.drain_seconds)
-    signals.install(options.lifeline_fd, watched=timer is not None)
+    signals.install(options.lifeline_fd)
     limit_threads(os.environ)
     with importing():
         from fedcore.tasks.progress import on_progress
         from fedcore.worker.worker import WorkerLoop
-    if timer is not None:
-        on_progress(timer.progress)
+    on_progress(timer.progress)
     observer = Observer()
     if options.metrics_port is not None:
         from fedcore.worker.metrics import WorkerMetrics
@@ -49,7 +46,7 @@ def _work(options: WorkerOptions, timer: StallTimer | None, devices: Devices | N
             return _end(options, ExitStatus(ExitReason.INVALID, message))
     ready = ReadinessFile(options.ready_file)
     ready.remove()
-    worker = WorkerLoop(options, signals, ready, observer, devices, timer=timer)
+    worker = WorkerLoop(options, signals, ready, observer, timer=timer)
 
     def give_up() -> None:
         worker.leave()

@@ -1,7 +1,8 @@
 """Stop the worker on SIGTERM and SIGINT, and when the process that started it dies.
 
 A thread reads the signals through `signal.set_wakeup_fd`. Unlike a signal handler, it runs while the main thread computes a matrix product,
-and it may take locks. The first signal asks the worker to drain: to stop training, leave the job and exit. The second one ends the process.
+and it may take locks. The first signal asks the worker to drain: to stop training, leave the job and exit. At the second, the watchdog
+kills it.
 """
 
 from __future__ import annotations
@@ -51,15 +52,13 @@ class SignalHandler:
         """Set the function to call before the process is ended because it did not drain in time."""
         self._on_overdue = action
 
-    def install(self, lifeline_fd: int | None, *, watched: bool = False) -> None:
+    def install(self, lifeline_fd: int | None) -> None:
         """Handle the signals of this process from now on; call it once, from the main thread.
 
         Parameters
         ----------
         lifeline_fd : int or None
             Read end of a pipe to the process that started this one. When the pipe closes, this process ends at once.
-        watched : bool
-            Whether a watchdog passes signals on. Only it can count them, because Ctrl-C and systemd send one to both processes.
         """
         reading, writing = os.pipe()
         os.set_blocking(writing, False)
@@ -69,7 +68,7 @@ class SignalHandler:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         # A process forked by the task, such as a data loader, must react to its own signals, and not pass them on to this one.
         os.register_at_fork(after_in_child=_restore_signals)
-        threading.Thread(target=self._watch, args=(reading, lifeline_fd, watched), name="signals", daemon=True).start()
+        threading.Thread(target=self._watch, args=(reading, lifeline_fd), name="signals", daemon=True).start()
 
     def stop(self, signal_name: str) -> None:
         """Ask the worker to stop."""
@@ -78,7 +77,7 @@ class SignalHandler:
         for action in self._on_stop:
             action()
 
-    def _watch(self, signals: int, lifeline: int | None, ignores_repeats: bool) -> None:  # noqa: FBT001 - a thread's arguments
+    def _watch(self, signals: int, lifeline: int | None) -> None:
         watched = select.poll()
         for descriptor in (signals, lifeline):
             if descriptor is not None:
@@ -91,10 +90,9 @@ class SignalHandler:
                 os._exit(EXIT_KILLED)
             numbers = os.read(signals, 64) if signals in ready else b""
             for number in numbers:
-                if number not in STOP_SIGNALS or (deadline is not None and ignores_repeats):
+                # Only the watchdog can count repeated signals, because Ctrl-C and systemd send one to both processes.
+                if number not in STOP_SIGNALS or deadline is not None:
                     continue
-                if deadline is not None:
-                    os._exit(EXIT_KILLED)
                 deadline = time.monotonic() + self._drain_seconds
                 self.stop(signal.Signals(number).name)
             if deadline is not None and time.monotonic() >= deadline:

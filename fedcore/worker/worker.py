@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from fedcore.simulation.baselines.trainer import BaselineTrainer
     from fedcore.simulation.runner import SimulatedClients
     from fedcore.tasks.task import Context, Task
-    from fedcore.worker.assembly import Devices
     from fedcore.worker.readiness import ReadinessFile
     from fedcore.worker.signals import SignalHandler
 
@@ -86,8 +85,6 @@ class WorkerLoop:
         Exists while the worker is registered.
     observer : Observer, optional
         Counts what the worker does.
-    devices : Devices, optional
-        For a relay: its devices, which do the training.
     transport : Transport, optional
         Sends the requests. By default, HTTP to ``options.coordinator``.
     heartbeat : callable (Session) -> HeartbeatThread
@@ -102,15 +99,12 @@ class WorkerLoop:
         signals: SignalHandler,
         ready: ReadinessFile,
         observer: Observer | None = None,
-        devices: Devices | None = None,
         *,
         transport: Transport | None = None,
         heartbeat: Callable[[Session], HeartbeatThread] = HeartbeatThread,
         timer: StallTimer | None = None,
     ) -> None:
         self._timer = timer or StallTimer()
-        self._devices = devices
-        self._announced = Abilities()
         self._options = options
         self._applied = options
         """The options after the site's policy has been applied to them."""
@@ -119,7 +113,7 @@ class WorkerLoop:
         self._loaded = False
         self._stopping = signals.stopping
         self._observer = observer or Observer()
-        self._gate = make_gate(options, relay=devices is not None)
+        self._gate = make_gate(options)
         self._session = Session(options, self._gate, signals.stopping, ready, self._observer, self._timer.instance, transport)
         self._versions = Versions(self._session)
         self._heartbeat = heartbeat(self._session)
@@ -148,8 +142,6 @@ class WorkerLoop:
         self._stopping.set()
         self._session.close()
         self._heartbeat.close()
-        if self._devices is not None:
-            self._devices.close(status)
         return status
 
     def leave(self) -> None:
@@ -171,10 +163,7 @@ class WorkerLoop:
                 continue
             try:
                 self._gate.check_run(self._session.welcome)
-                if order.kind is TaskKind.TRAIN and client.abilities != self._announced:
-                    self._announce(client)  # the relay's devices have changed; the task will be sent again
-                else:
-                    self._carry_out(order, client)
+                self._carry_out(order, client)
             except SessionLostError:
                 # Ask for the next task with the lost session: a worker that was scaled away is then told to stop.
                 continue
@@ -186,24 +175,24 @@ class WorkerLoop:
 
     def _register(self) -> Client | SimulatedClients:
         """Register and create the task. Mistakes in the options are found before anything is sent."""
-        trainer = self._devices or import_entrypoint(self._options)
+        create_task = import_entrypoint(self._options)
         # The task needs the job's parameters to load its data, and the coordinator needs the number of samples: hence two registrations.
         welcome = self._session.register(Abilities(), self._timer.stalled)
-        client = self._create_client(trainer, welcome, self._heartbeat.activity(None))
+        client = self._create_client(create_task, welcome, self._heartbeat.activity(None))
         self._announce(client)
         return client
 
     def _create_client(
-        self, trainer: Callable[[Context], Task] | Devices, welcome: Welcome, busy: AbstractContextManager[object]
+        self, create_task: Callable[[Context], Task], welcome: Welcome, busy: AbstractContextManager[object]
     ) -> Client | SimulatedClients:
         """Check the job's terms, and create the task inside ``busy``."""
         welcome, options = self._gate.admit_job(welcome)
         self._applied = options
         check_welcome(welcome, options)
-        self._in_effect = options_in_effect(welcome, options, self._devices)
+        self._in_effect = options_in_effect(welcome, options)
         refuse_conflicts(self._in_effect)
         with busy:
-            client, self._protection, self._baselines = assemble(trainer, welcome, options, self._gate, self._heartbeat, self._stopping)
+            client, self._protection, self._baselines = assemble(create_task, welcome, options, self._gate, self._stopping)
         self._loaded = True
         return client
 
@@ -211,9 +200,9 @@ class WorkerLoop:
         """Pass the final model of a job that has ended to the task. The organizer is not told what becomes of it."""
         from fedcore.sites.gate.download import download_final_model  # slow to import, and rarely needed
 
-        trainer = import_entrypoint(self._options)
+        create_task = import_entrypoint(self._options)
         terms, file = download_final_model(self._options, self._stopping)
-        client = self._create_client(trainer, terms.welcome, nullcontext())
+        client = self._create_client(create_task, terms.welcome, nullcontext())
         model = WeightsFile(file)
         order = TaskOrder(kind=TaskKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted)
         order, _ = self._gate.admit(order, model.body, None)
@@ -224,10 +213,9 @@ class WorkerLoop:
 
     def _announce(self, client: Client | SimulatedClients) -> None:
         """Register again, now with the client's sample counts and task kinds."""
-        self._announced = client.abilities
-        abilities = self._gate.limit_abilities(self._announced)
+        abilities = self._gate.limit_abilities(client.abilities)
         welcome = self._session.register(replace(abilities, tasks=abilities.tasks | self._protection.kinds))
-        log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=self._announced.samples)
+        log_event("registered", index=welcome.index, attempt=self._options.attempt, run_id=welcome.run_id, samples=client.abilities.samples)
 
     def _carry_out(self, order: TaskOrder, client: Client | SimulatedClients) -> None:
         needs_base = order.kind not in {TaskKind.INIT, TaskKind.WAIT, TaskKind.STOP}

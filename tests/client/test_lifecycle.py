@@ -32,7 +32,7 @@ class Counting:
 
 def start(task, folder, terms=None, **given):
     job = welcome(**terms or {})
-    return Client.of_runner(TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder)
+    return Client(TaskRunner(task, job, options(folder, **given), folder), Pipeline.of_job(job), folder)
 
 
 def sent(contribution):

@@ -31,9 +31,9 @@ class Late:
         return Evaluated(10 * (self.index + 1), {"loss": float(self.index)})
 
 
-def run(folder, options, relays=None):
+def run(folder, options):
     spec = expand({"task.entrypoint": "tests.client.test_unknown_samples:Late", "rounds": 2, **options})
-    return run_job(Scenario(0, spec, Faults(), relays or {}), folder)
+    return run_job(Scenario(0, spec, Faults()), folder)
 
 
 @pytest.mark.parametrize(
@@ -44,11 +44,6 @@ def run(folder, options, relays=None):
 def test_the_counts_of_the_reports_are_the_weights(tmp_path, options):
     record = run(tmp_path, options)
     assert (record.model["mean"][0], record.summary["metrics"]["loss"]) == pytest.approx((2, 2))
-
-
-def test_a_relay_passes_on_the_counts_of_its_devices(tmp_path):
-    record = run(tmp_path, {}, relays={3: 2})
-    assert (record.model["mean"][0], record.summary["metrics"]["loss"]) == pytest.approx((100 / 90, 100 / 90))
 
 
 def test_max_samples_applies_to_each_update(tmp_path):

@@ -245,10 +245,3 @@ def test_algorithm_that_keeps_updates_gets_their_files_to_the_close(start, uploa
 
     assert asyncio.run(close()) == []
     assert released == [sent]
-
-
-@pytest.mark.parametrize("tensors", [{}, {"w": np.empty(0, np.float32)}], ids=["no tensors", "empty tensors"])
-def test_a_relay_can_store_the_description_of_a_start_file(start, upload, tensors):
-    collector, _ = start()
-    written = asyncio.run(collector.adopt(upload(save(tensors)), {}))
-    assert list(written.stored.checked.layout.names) == list(tensors)

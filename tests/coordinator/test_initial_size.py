@@ -34,7 +34,7 @@ def test_by_default_more_than_2_gib_fail_the_job_before_they_are_read(workers):
 
 @pytest.mark.parametrize("workers", [len(BODY)], indirect=True)
 def test_the_job_sets_the_limit_to_the_byte(workers):
-    assert workers[0].task()["max_bytes"] == len(BODY)
+    assert workers[0].task()["kind"] == "init"
     assert workers[0].put(0, "", b"", length=len(BODY) + 1)[0] == 413
     assert workers[1].task()["kind"] == "init"
     assert workers[1].deliver(0, "", BODY) == "accepted"

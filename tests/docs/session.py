@@ -46,7 +46,6 @@ REHEARSED = {
     "ruby": "the worker in Ruby takes part in a real job in tests/examples/test_foreign_worker.py",
     "fedcore coordinator": "waits for workers; both meet in tests/worker/test_tls.py and tests/examples/test_foreign_worker.py",
     "fedcore worker": "as its coordinator",
-    "fedcore relay": "as a worker; tests/faults/test_relay.py runs it",
     "fedcore site run": "as a worker; tests/faults/test_sites.py runs all of `fedcore site`",
     "pip": "changes the environment",
     "ssh": "needs another machine; tests/console/test_access.py sends what a port forward would",

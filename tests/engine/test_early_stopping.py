@@ -26,7 +26,7 @@ SECURE = {"security.secureAggregation.mode": "required"}
 
 def outcome(folder, spec, crashes=()):
     folder.mkdir()
-    record = run_job(Scenario(0, spec, Faults(coordinator_crashes=set(crashes)), {}, is_random=True), folder)
+    record = run_job(Scenario(0, spec, Faults(coordinator_crashes=set(crashes)), is_random=True), folder)
     summary = {key: record.summary.get(key) for key in ("reason", "message", "rounds_completed", "best", "target_round", "metrics")}
     files = [(folder / "run" / name).read_bytes() for name in ("model.safetensors", "best.safetensors")]
     return (summary, files), record.summary["coordinator_restarts"]

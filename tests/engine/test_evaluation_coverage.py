@@ -49,7 +49,7 @@ class Site:
 
 def run(folder, options):
     """Return the summary, the final message, and the tables of the report by title."""
-    summary, builder = run_job(Scenario(0, JOB | options, Faults(), {}), folder).summary, RunHistoryBuilder()
+    summary, builder = run_job(Scenario(0, JOB | options, Faults()), folder).summary, RunHistoryBuilder()
     for event in read_events(folder / "run" / EVENTS):
         builder.feed(event)
     tables = {table.title: table for section in model_sections(summary, builder.history(), {}, {}) for table in section.lead}

@@ -15,7 +15,6 @@ from tests.reference.jobs import Faults, Scenario
 JOB = {"task.entrypoint": f"{__name__}:Site", "workers.replicas": 4, "quorum.percent": 100, "evaluation.metric": "rmse"}
 SECURE = {"security.secureAggregation.mode": "required"}
 SIMULATED = {"simulation.clients": 4, "workers.replicas": 2}
-KINDS = {"plain": ({}, {}), "secure": (SECURE, {}), "simulated": (SIMULATED, {}), "relay": ({}, {0: 4}), "secure relay": (SECURE, {0: 4})}
 
 
 class Site:
@@ -42,17 +41,16 @@ class Site:
         return Evaluated(size, {"rmse": metrics.rmse(np.zeros(size), np.full(size, error)) if pooled else error, "other": 1.0})
 
 
-def run(folder, errors, options=None, relays=None, *traits):
+def run(folder, errors, options=None, *traits):
     parameters = {"errors": json.dumps(errors), **dict.fromkeys(traits, "yes")}
     spec = JOB | {"rounds": len(errors) - 1, "task.parameters": parameters} | (options or {})
-    return run_job(Scenario(0, spec, Faults(), relays or {}), folder).summary
+    return run_job(Scenario(0, spec, Faults()), folder).summary
 
 
 @pytest.mark.parametrize(("failure", "traits"), [(math.nan, ["pooled"]), (math.nan, []), (math.inf, [])])
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(tmp_path, kind, failure, traits):
-    options, relays = KINDS[kind]
-    summary = run(tmp_path, [2.0, failure, 1.0, failure], options | {"evaluation.target": 0.5}, relays, *traits)
+@pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
+def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(tmp_path, options, failure, traits):
+    summary = run(tmp_path, [2.0, failure, 1.0, failure], options | {"evaluation.target": 0.5}, *traits)
     assert (summary["reason"], summary["best"]["round"], summary["metrics"]) == ("Completed", 2, {"other": 1.0})
     assert summary["metrics_failed"] == {"rmse": [1, 3]}
     assert "left rounds 1, 3 without a value of rmse" in describe_caveats(summary)[0]
@@ -90,7 +88,7 @@ def test_a_metric_that_is_always_undefined_at_a_site_selects_the_model(tmp_path)
     ],
 )
 def test_early_stopping_without_its_metric_fails_the_job(tmp_path, field, options, traits, rounds, problem):
-    summary = run(tmp_path, [1.0] * 3, options | {f"evaluation.{field}": 1}, None, *traits)
+    summary = run(tmp_path, [1.0] * 3, options | {f"evaluation.{field}": 1}, *traits)
     assert (summary["phase"], summary["rounds_completed"]) == ("Failed", rounds)
     assert summary["message"].startswith(f"evaluation.{field} needs the metric")
     assert problem in summary["message"]

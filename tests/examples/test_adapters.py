@@ -76,7 +76,7 @@ def _project(tmp_path, monkeypatch):
 def run(folder, text, kind, options, faults):
     (folder / "train.py").write_text(text)
     spec = {"rounds": ROUNDS, "task.script.path": "train.py", "task.script.args": [kind, "{index}"], **options}
-    return run_job(Scenario(0, spec, faults, {}), folder)
+    return run_job(Scenario(0, spec, faults), folder)
 
 
 def run_alone(text, kind, index):

@@ -69,7 +69,7 @@ def test_what_referees_ask_for_equals_r_under_secure_aggregation(r, tmp_path, mo
         "quorum.percent": 100,
     }
     spec |= {"strategy.entrypoint": "fedcore.models.regression:strategy", "strategy.methods": METHODS}
-    record = run_job(Scenario(0, spec | {"security.secureAggregation.mode": "required"}, Faults(), {}), tmp_path)
+    record = run_job(Scenario(0, spec | {"security.secureAggregation.mode": "required"}, Faults()), tmp_path)
     files = {path.name: path.read_bytes() for path in (tmp_path / "run/results").glob("*")}
     assert files, record.events[-1]
     print(compare(case, record.model, files, ask_r(r, {name: case}, tmp_path)[name]))

@@ -43,7 +43,7 @@ def by_hand():
 
 def test_it_equals_the_algorithm_by_hand_and_crashes_change_no_byte(tmp_path_factory):
     calm, crashed = (
-        run_job(Scenario(0, JOB, faults, {}), tmp_path_factory.mktemp("job"))
+        run_job(Scenario(0, JOB, faults), tmp_path_factory.mktemp("job"))
         for faults in (Faults(), Faults(worker_crashes={5, 8}, coordinator_crashes={11}))
     )
     assert {"restart", "reconnect"} <= {event.get("kind") for event in crashed.events}

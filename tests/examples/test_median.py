@@ -11,7 +11,7 @@ JOB = {"rounds": 5, "task.entrypoint": f"{MODULE}:Linear", "workload.policy": "f
 
 def test_the_median_finds_the_coefficients_and_the_mean_does_not(tmp_path_factory):
     def error(options):
-        record = run_job(Scenario(0, JOB | options, Faults(), {}), tmp_path_factory.mktemp("job"))
+        record = run_job(Scenario(0, JOB | options, Faults()), tmp_path_factory.mktemp("job"))
         return np.abs(record.model["w"] - [1, -2, 3]).max()
 
     assert error({"strategy.entrypoint": f"{MODULE}:Median"}) < 0.05

@@ -65,7 +65,7 @@ def distance(model):
 
 def run(folder, options, faults=None):
     folder.mkdir()
-    record = run_job(Scenario(0, JOB | options, faults or Faults(), {}), folder)
+    record = run_job(Scenario(0, JOB | options, faults or Faults()), folder)
     assert record.events[-1]["reason"] == "Completed", record.events[-1]
     return record
 

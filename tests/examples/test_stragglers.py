@@ -180,7 +180,7 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(tmp_path
     spec = {"rounds": ROUNDS, "workers.replicas": 2, "quorum.percent": 50, "quorum.graceSeconds": 5, "workload.epochs": epochs}
     spec |= {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
     with timed_training() as bases:
-        record = run_job(Scenario(0, spec, Faults(slow={(1, 1): 30.0}), {}), tmp_path)
+        record = run_job(Scenario(0, spec, Faults(slow={(1, 1): 30.0})), tmp_path)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
     counted = {(number, 0): epochs for number in range(1, ROUNDS + 1)} | {(number, 1): one for number, one in enumerate(straggler, 2)}
     assert {key: event["epochs"] for key, event in counted_updates(record.events).items()} == counted

@@ -17,14 +17,11 @@ import psutil
 import pytest
 
 from fedcore.engine.sessions import SITE_REMOVED
-from fedcore.local.ports import reserve
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
-from fedcore.protocol.auth.tokens import make_token
 from support import warm
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
-from support.tls import certificate_files
 
 SUPPORT = Path(__file__).parents[1] / "support"
 
@@ -89,11 +86,6 @@ def study(tmp_path):
             identity = ["--site", site, "--site-key", f"{key or site}.key", "--coordinator-key", self.public]
             return self._start(self.coordinator.url, index, *identity, *more)
 
-        def device(self, url, index, *more):
-            (tmp_path / "devices.key").write_text(KEY[::-1])
-            (tmp_path / f"device-{index}.token").write_text(make_token(KEY[::-1], index, 1))
-            return self._start(url, index, "--token-file", f"device-{index}.token", *more)
-
         def _start(self, url, index, *more):
             words = ["--coordinator", url, "--index", str(index), "--entrypoint", "drift_task:task", *more]
             process = warm.start(
@@ -103,12 +95,10 @@ def study(tmp_path):
             started.append(process)
             return process
 
-        def site(
-            self, name, approval="none", *, state=None, python_path="", relay="", entrypoint="drift_task:task", metrics="loss", more=""
-        ):
+        def site(self, name, approval="none", *, state=None, python_path="", entrypoint="drift_task:task", metrics="loss", more=""):
             """Start ``fedcore site run``, whose files lie in a folder with the name of the site."""
             state = state or name
-            policy = POLICY.format(approval=approval, epochs=5, metrics=metrics).replace("    limits:", f"{relay}    limits:")
+            policy = POLICY.format(approval=approval, epochs=5, metrics=metrics)
             policy = policy.replace("drift_task:task", entrypoint) + more
             (tmp_path / f"{name}.yaml").write_text(policy.replace("audit.jsonl", f"{name}.jsonl"))
             hub = ["--hub", self.coordinator.url, "--hub-key", self.public]
@@ -384,26 +374,6 @@ def test_the_slots_of_a_site_train_on_one_privacy_budget(study, tmp_path):
     assert 7.9 < spent["epsilon"] <= 8
     assert study.coordinator.events("round_closed")[-1]["epsilon"] == pytest.approx(spent["epsilon"])
     assert study.coordinator.events("evaluated")[-1]["metrics"] == pytest.approx({"error": 0.25}, abs=0.1)
-
-
-@pytest.mark.slow
-def test_the_devices_of_a_site_train_behind_its_relay_within_its_policy(study, tmp_path, request):
-    files, port = certificate_files(tmp_path / "tls"), reserve(None, 18471)
-    request.addfinalizer(port.release)
-    relay = {"devices": 3, "quorumPercent": 100, "host": "127.0.0.1", "port": port.port, "tokenKey": "devices.key"}
-    relay |= {"tlsCert": "tls/cert.pem", "tlsKey": "tls/key.pem"}
-    for index in range(3):
-        study.device(f"https://localhost:{port.port}", index, "--ca-file", str(files.ca))
-    study.site("hospital", relay=f"    relay: {json.dumps(relay)}\n")
-    study.worker("bank", 1)
-    assert study.coordinator.process.wait(timeout=HANG_SECONDS) == 0
-    assert [one["samples"] for one in study.coordinator.events("update") if one["worker"] == "worker-0"] == [100 + 101 + 102] * 3
-    until(lambda: study.offered("hospital")["state"] == "ended")
-    kept = tmp_path / "hospital" / study.offered("hospital")["id"] / "model.safetensors"
-    assert kept.read_bytes() == (tmp_path / "run/model.safetensors").read_bytes()
-    sent = [line for line in audit(tmp_path, "sent") if line.get("round")]
-    assert [line["round"] for line in sent] == [1, 2, 3], "one update in a round leaves the site"
-    assert {name for line in audit(tmp_path, "sent") for name in line["report"].get("metrics", ())} == {"loss"}
 
 
 @pytest.mark.slow

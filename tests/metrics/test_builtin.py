@@ -62,7 +62,7 @@ def test_any_batches_and_scores(batch_size, seed, scale):
 )
 def test_a_job_pools_them(options, tmp_path):
     spec = {"rounds": 1, "task.entrypoint": "support.scored_task:ScoredTask", "workers.replicas": 4, "quorum.percent": 100, **options}
-    events = run_job(Scenario(0, spec, Faults(), {}), tmp_path).events
+    events = run_job(Scenario(0, spec, Faults()), tmp_path).events
     initial, final = (event for event in events if event["event"] == "evaluated")
     for event in (initial, final):
         assert_equal_to_scikit_learn(event["metrics"], event["details"])

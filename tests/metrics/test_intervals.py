@@ -160,7 +160,7 @@ class Scored:
 @pytest.mark.parametrize("options", [{"security.secureAggregation.mode": "required"}, {"simulation.clients": 3}], ids=str)
 def test_a_restarted_job_has_the_intervals_of_the_pooled_records_unless_one_site_repeats_people(options, repeats, tmp_path):
     job = {"rounds": 1, "task.entrypoint": f"{__name__}:Scored", "task.parameters": {"repeats": repeats}, "workers.replicas": 3}
-    summary = run_job(Scenario(0, job | options, Faults(coordinator_crashes={10}), {}), tmp_path).summary
+    summary = run_job(Scenario(0, job | options, Faults(coordinator_crashes={10})), tmp_path).summary
     assert summary["coordinator_restarts"] == 1
     for name in NAMES:
         expected = getattr(metrics, name)(*np.hstack([draw(index, 100) for index in range(3)]), from_logits=True).interval()

@@ -275,7 +275,7 @@ def run_boosting(folder, options, faults=None, **parameters):
     strategy["methods"] = ["summarize", "count_categories", "count_values", "histograms"]
     given = bench.task_parameters("binary", 2) | {"validationFraction": "0.3", "maxBins": "16"}
     job = {"rounds": 100, "strategy": strategy, "task.entrypoint": f"{__name__}:generated", "task.parameters": given, "workers.replicas": 3}
-    record = run_job(Scenario(0, job | options, faults or Faults(), {}), folder)
+    record = run_job(Scenario(0, job | options, faults or Faults()), folder)
     assert record.summary["phase"] == "Succeeded", record.events[-1]
     return record, (folder / "run/results/model.json").read_bytes()
 

@@ -100,7 +100,7 @@ SITES = [{"name": f"site-{index}", "indexes": str(index), "publicKey": public_te
 @pytest.mark.parametrize("options", [{"workers.sites": SITES}, {"aggregation.algorithm": "fedadam", "transport.upload": "int8"}])
 def test_the_description_survives_masks_compression_a_server_optimizer_and_crashes(context, tmp_path, options):
     job = {"rounds": 3, "task.entrypoint": f"{__name__}:site_task", "task.parameters": {"target": "ill"}, "workers.replicas": 3}
-    record = run_job(Scenario(0, job | options, Faults(worker_crashes={10}, coordinator_crashes={18}), {}), tmp_path)
+    record = run_job(Scenario(0, job | options, Faults(worker_crashes={10}, coordinator_crashes={18})), tmp_path)
     assert record.summary["phase"] == "Succeeded", record.events[-1]
     assert (bool(record.cohorts), record.summary["coordinator_restarts"]) == ("workers.sites" in options, 1)
     assert record.model["description"].tobytes() == network(context).initial_weights(0)["description"].tobytes()

@@ -52,7 +52,7 @@ def run(data, monkeypatch):
         spec["task.parameters"] |= parameters
         folder = data / f"run-{len(list(data.iterdir()))}"
         folder.mkdir()
-        record = run_job(Scenario(0, spec | dict(options), faults or Faults(), {}), folder)
+        record = run_job(Scenario(0, spec | dict(options), faults or Faults()), folder)
         return record, {path.name: path.read_bytes() for path in (folder / "run/results").glob("*")}
 
     return run

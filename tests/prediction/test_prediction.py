@@ -210,7 +210,7 @@ def site_task(context):
 
 def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_site(files, tmp_path, monkeypatch):
     job = {"rounds": 2, "task.entrypoint": f"{__name__}:site_task", "workers.replicas": 3, "evaluation.metric": "roc_auc"}
-    summary, run = run_job(Scenario(0, job, Faults(), {}), tmp_path).summary, tmp_path / "run"
+    summary, run = run_job(Scenario(0, job, Faults()), tmp_path).summary, tmp_path / "run"
     monkeypatch.chdir(tmp_path)
     expected, fetched, site = fedcore("predict", run, files[0]), tmp_path / "fetched", tmp_path / "site"
     shutil.copytree(run, "hub/jobs/20260101-000000-risk")

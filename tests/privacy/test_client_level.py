@@ -58,7 +58,7 @@ def spend(curator, number, base=None, divisor=1):
 
 def run_job(options, traits=""):
     parameters = {"traits": traits, "odd": ""}
-    return run(Scenario(0, expand(PRIVATE | options) | {"task.parameters": parameters}, Faults(), {}))[0]
+    return run(Scenario(0, expand(PRIVATE | options) | {"task.parameters": parameters}, Faults()))[0]
 
 
 @pytest.mark.parametrize("size", [1e-3, 3.0, 6e4, 1e200, np.inf, np.nan])

@@ -77,7 +77,7 @@ def check(scenario):
         last = [event for event in record.events if event["event"] == "update" and event["round"] == len(closed) + 1]
         timing.stopping = {int(event["worker"].removeprefix("worker-")) for event in last if event["result"] == "accepted"}
     secrets = read_secrets(scenario, job, record, closed) if job.client_private else {}
-    expected = model.run(job, AwkwardTask, timing, start_file, scenario.relays, secrets)
+    expected = model.run(job, AwkwardTask, timing, start_file, secrets)
 
     check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
@@ -96,17 +96,14 @@ def check(scenario):
         names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]
         assert record.summary["workers_left_out"] == names, "workers_left_out in the summary"
     unknown = find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
-    clients = {index: client for index, client in expected.clients.items() if index not in {*scenario.relays, *unknown}}
+    clients = {index: client for index, client in expected.clients.items() if index not in unknown}
     for index, number in revoked:
-        for accepted in record.relays[index].accepted.values() if index in record.relays else [record.accepted[index]]:
-            accepted.discard(number)
+        record.accepted[index].discard(number)
     for index in range(job.clients, job.clients + job.evaluators):
         assert_same_tensors(record.finished.pop(index)[0], expected.models[-1], "the final model of an evaluator")
     check_clients(record, clients, expected.models[-1])
     if job.baselines:
         check_baselines(job, record, expected, unknown)
-    for index, devices in record.relays.items():
-        check_clients(devices, dict(enumerate(expected.clients[index].devices)), expected.models[-1])
     return record
 
 
@@ -150,9 +147,7 @@ def read_secrets(scenario, job, record, closed):
 
 def read_timing(job, record, closed):
     """Read from the events which updates arrived in time. An update is lost with the coordinator unless its round was closed."""
-    trainings = record.trainings | {
-        (i, n): (i, epochs) for i, own in record.relays.items() for (_, n), (_, epochs) in own.trainings.items()
-    }
+    trainings = record.trainings
     on_time, late, answered = {number: set() for number in closed}, defaultdict(set), defaultdict(set)
     lost, evaluated = set(), False
     for event in record.events:

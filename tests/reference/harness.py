@@ -21,7 +21,6 @@ from contextvars import ContextVar, copy_context
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -51,8 +50,6 @@ from fedcore.protocol.auth.tokens import create_key, create_secret, make_token, 
 from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
-from fedcore.relay.options import RelayOptions
-from fedcore.relay.runner import DeviceRunner
 from fedcore.reporting.run_directory import check_same_run, read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
@@ -116,8 +113,6 @@ class Record:
     accepted: dict = field(default_factory=lambda: defaultdict(set))
     finished: dict = field(default_factory=dict)
     """The final model and the client state, by client."""
-    relays: dict = field(default_factory=dict)
-    """The record of each relay's devices."""
     cohorts: dict = field(default_factory=dict)
     """The members of each secure sum, by round."""
     late: set = field(default_factory=set)
@@ -192,9 +187,11 @@ class Killed(BaseException):
 class WorkerProcess:
     """One start of a worker. It is also its transport, with the methods of `fedcore.client.transport.http.HttpClient`."""
 
-    def __init__(self, cluster, options, upstream, relay):
-        self.record, self._cluster, self._options, self._relay = upstream.record, cluster, options, relay
-        self._send = partial(cluster.request, upstream)
+    def __init__(self, cluster, options):
+        self.record = cluster.coordinator.record
+        self._cluster = cluster
+        self._options = options
+        self._send = cluster.request
         self.killed = False
         self._resume, self._paused = threading.Lock(), threading.Lock()
         self._resume.acquire()
@@ -215,8 +212,6 @@ class WorkerProcess:
             self._request = None
             self._resume.release()
         thread.join()
-        if self._relay is not None:
-            self._relay.kill()
         release_locks(self._options.state_dir)
 
     def _main(self):
@@ -225,8 +220,7 @@ class WorkerProcess:
         signals.stopping.wait = self._pause
         try:
             with suppress(Killed):
-                devices = self._relay and DeviceRunner(self._options, run=self._run_in_relay, server=self._relay.listen)
-                loop = WorkerLoop(self._options, signals, ReadinessFile(None, 0), None, devices, transport=self, heartbeat=self._connect)
+                loop = WorkerLoop(self._options, signals, ReadinessFile(None, 0), transport=self, heartbeat=self._connect)
                 loop.run()
         finally:
             self._paused.release()
@@ -251,19 +245,6 @@ class WorkerProcess:
     def _connect(self, session):
         self._heartbeat = Heartbeat(session, lambda seconds: self._await(asyncio.sleep, seconds))
         return self._heartbeat
-
-    def _run_in_relay(self, coroutine):
-        async def spawn():
-            return self._relay.spawn(coroutine)
-
-        try:
-            running = self._await(spawn)
-        except Killed:
-            coroutine.close()
-            raise
-        while not self._await(partial(asyncio.wait, [running], timeout=2))[0]:
-            self._heartbeat.beat()
-        return running.result()
 
     def train(self, client, work):
         """Record a training and let its time pass. Return whether the client has trained for this round before."""
@@ -382,7 +363,7 @@ class Heartbeat:
 
 
 class Server:
-    """A coordinator, or the side of a relay that faces its devices."""
+    """The coordinator's process."""
 
     def __init__(self):
         self.api = None
@@ -403,11 +384,6 @@ class Server:
         if api is not None:
             api._runtime.stop()
 
-    def listen(self, _host, _port, api, **_tls):
-        """Take the place of a relay's `HttpServer`."""
-        self.api = api
-        return SimpleNamespace(url="memory", start=partial(asyncio.sleep, 0), close=lambda **_: asyncio.sleep(0.01))
-
 
 class Cluster:
     """The coordinator, the workers, and the network between them. It injects the faults and restarts what has crashed."""
@@ -418,7 +394,6 @@ class Cluster:
         self.requests = 0
         self._token_key = ""
         options = {"job": folder / "job.json", "run_dir": folder / "run", "host": "127.0.0.1"}
-        self._relays = {index: Server() for index in scenario.relays}
         self._attempts = defaultdict(lambda: itertools.count(1))
         if "workers.sites" in scenario.spec:
             create_key(folder / "token.key")
@@ -451,14 +426,8 @@ class Cluster:
                 return
 
     async def _run_once(self):
-        coordinator, workers = asyncio.create_task(self._coordinate()), []
-        for index in range(self._scenario.spec["workers.replicas"]):
-            relay = self._relays.get(index)
-            workers.append(self._supervise(partial(self._worker_options, index), self.coordinator, relay))
-            for device in range(self._scenario.relays.get(index, 0)):
-                self.coordinator.record.relays[index] = relay.record
-                workers.append(self._supervise(partial(self._device_options, index, device), relay))
-        workers = [asyncio.create_task(worker) for worker in workers]
+        coordinator = asyncio.create_task(self._coordinate())
+        workers = [asyncio.create_task(self._supervise(index)) for index in range(self._scenario.spec["workers.replicas"])]
         await asyncio.wait([coordinator], timeout=_LONGEST_JOB_SECONDS)
         await asyncio.wait(workers, timeout=0.1)
         for each in (coordinator, *workers):
@@ -494,10 +463,10 @@ class Cluster:
                 server.kill()
             await asyncio.sleep(1)
 
-    async def _supervise(self, make_options, upstream, relay=None):
+    async def _supervise(self, index):
         for _ in range(9):
-            options = make_options(next(self._attempts[make_options.args]))
-            process = WorkerProcess(self, options, upstream, relay)
+            options = self._worker_options(index, next(self._attempts[index]))
+            process = WorkerProcess(self, options)
             await process.run()
             if not process.killed or asyncio.current_task().cancelling():
                 return
@@ -512,25 +481,20 @@ class Cluster:
             options |= {"site": f"site-{index}", "site_key": key, "coordinator_key": public_text(coordinator_key(self._token_key))}
             options |= {"attempt": 1, "colluding": 0}  # it demands no more than the job does
             options |= {"approve_rollback": self._scenario.faults.approved_rollback}
-            if index not in self._scenario.relays and (policy := site_policy(self._scenario)):
+            if policy := site_policy(self._scenario):
                 options |= {"policy": self._folder / "site.json", "job": "random"}
                 options["policy"].write_text(json.dumps(policy))
         elif self._token_key:
             options["token_file"] = self._folder / f"worker-{index}.token"
             options["token_file"].write_text(make_token(self._token_key, index, attempt))
-        if index in self._scenario.relays:
-            return RelayOptions(devices=self._scenario.relays[index], quorum_percent=100, host="127.0.0.1", **options)
         return WorkerOptions(entrypoint=spec.get("task.script.path") or spec["task.entrypoint"], **options)
 
-    def _device_options(self, relay, index, attempt):
-        entrypoint, state_dir = self._scenario.spec["task.entrypoint"], self._folder / f"device-{relay}-{index}"
-        return WorkerOptions(coordinator=_URL, entrypoint=entrypoint, index=index, attempt=attempt, state_dir=state_dir)
-
-    async def request(self, server, handle, *, registers=False, if_lost=None):
+    async def request(self, handle, *, registers=False, if_lost=None):
         """Deliver a request and its reply, unless a fault prevents it. ``if_lost`` then delivers the beginning of an upload.
 
         Registrations are spared: a worker that is still loading is not sampled, so the sample would depend on timing.
         """
+        server = self.coordinator
         faults, number = self._scenario.faults, None if registers else self.requests
         self.requests += not registers
         handle = if_lost if number in faults.lost_requests else handle
@@ -538,7 +502,7 @@ class Cluster:
             raise TransientError("connection refused")
         if number in faults.coordinator_crashes:  # at once, or before, during or after a checkpoint that this request may cause
             asyncio.get_running_loop().call_later((0, 0.005, 0.015, 0.03)[number % 4], self.coordinator.crash.set)
-        if number in faults.failures and server is self.coordinator and _can_fail(server.api._runtime.engine):
+        if number in faults.failures and _can_fail(server.api._runtime.engine):
             server.api._runtime.handle(EndJob(EndReason.DEADLINE_EXCEEDED, _INJECTED))
         if number in faults.worker_crashes and number % 2:
             raise Killed

@@ -187,8 +187,6 @@ class Scenario:
     spec: dict
     """Values by path."""
     faults: Faults
-    relays: dict[int, int]
-    """The number of devices of each worker that is a relay."""
     is_random: bool = False
     """Otherwise, each crash must fall into the job, or a test could pass without it."""
 
@@ -309,12 +307,9 @@ def draw(seed):
         parameters["untrained"] = "constant"
     if job.private or "workers.sites" in spec:
         parameters["secret"] = "seeds"
-    allows_relays = job.clients > 2 and not (job.simulated or job.private)
-    allows_relays &= job.strategy in {"", "FedAvg"}
-    relays = {generator.randrange(job.clients): 2} if allows_relays and generator.random() < 0.2 else {}
     faults = Faults()
     if generator.random() < 0.6:
-        requests = (spec["workers.replicas"] + sum(relays.values())) * (3 + job.rounds * (5 if job.secure else 1))
+        requests = spec["workers.replicas"] * (3 + job.rounds * (5 if job.secure else 1))
         for kind in (faults.lost_requests, faults.lost_replies, faults.worker_crashes, faults.coordinator_crashes):
             kind.update(generator.randrange(requests) for _ in range(generator.choice([0, 0, 1, 2])))
         for _ in range(generator.choice([0, 1, 2]) + 2 * spec.get("quorum.lateRounds", 0)):
@@ -333,4 +328,4 @@ def draw(seed):
         # The cap follows from the workers that are registered when a round opens, which a crash would leave to chance.
         faults.worker_crashes = faults.coordinator_crashes = faults.failures = set()
         faults.first_rounds, faults.stops_early = 0, False
-    return Scenario(seed, spec | {"task.parameters": parameters}, faults, relays, is_random=True)
+    return Scenario(seed, spec | {"task.parameters": parameters}, faults, is_random=True)

@@ -407,41 +407,6 @@ class Client:
         self.accepted.add(update.round)
 
 
-class Relay(Client):
-    """A client whose training is a round of plain FedAvg among its devices."""
-
-    def __init__(self, job, index, create_task, devices):
-        inner = Job({"rounds": job.rounds, "seed": job.seed, "workers.replicas": devices, "task.parameters": job.parameters})
-        self.job, self.index, self.residual = job, index, {}
-        self.devices = [Client(inner, device, create_task) for device in range(devices)]
-        self.task, self.samples = self.devices[0].task, sum(device.samples for device in self.devices)
-        self.eval_samples = sum(device.eval_samples for device in self.devices)
-        self.evaluates = job.reveals_metrics and any(device.evaluates for device in self.devices)
-
-    def evaluate(self, model, round_number):
-        reports = [device.evaluate(model, round_number) for device in self.devices if device.evaluates]
-        samples = sum(device.task.eval_samples() for device in self.devices)
-        return {
-            name: one if one.pairs is None else Measure(samples, compute(name, one.pairs, min_class=5), one.pairs)
-            for name, one in pool(reports).items()
-            if not self.job.secure or one.failed or all(name in report for report in reports)
-        }
-
-    def train(self, base, round_number, epochs, seed):
-        own = [one.train(base, round_number, epochs, derive_seed("train", seed, one.index, round_number)) for one in self.devices]
-        samples, loss = [update.samples for update in own], pool([update.loss for update in own])
-        weights = {name: rounded(weighted_mean([update.weights[name] for update in own], samples), base[name]) for name in base}
-        if self.job.secure:  # one count is revealed for all values
-            complete = {name for name, one in loss.items() if name == "loss" or one.samples == sum(samples)}
-            loss = {name: Measure(sum(samples), loss[name].value) for name in complete}
-        return Update(self.index, round_number, base, weights, sum(samples), loss, own)
-
-    def commit(self, update):
-        self.residual = update.residual
-        for device, own in zip(self.devices, update.state, strict=True):
-            device.commit(own)
-
-
 # The server
 
 
@@ -571,12 +536,12 @@ def initial_model(job, task, start_file):
     return model, [name for name in model if model[name].dtype.kind == "f" and name not in task.roles()]
 
 
-def run(job, create_task, timing, start_file, relays, secrets):
+def run(job, create_task, timing, start_file, secrets):
     """Return the `Result` of a job.
 
-    ``start_file`` has the tensors of ``task.initialWeights``, ``relays`` the devices of each relay, and ``secrets`` those of each round.
+    ``start_file`` has the tensors of ``task.initialWeights``, and ``secrets`` the `Secrets` of each round.
     """
-    everyone = [Relay(job, i, create_task, relays[i]) if i in relays else Client(job, i, create_task) for i in range(job.clients)]
+    everyone = [Client(job, i, create_task) for i in range(job.clients)]
     clients = {client.index: client for client in everyone if 0 < client.samples <= job.max_client_samples}
     clients = {index: client for index, client in clients.items() if not is_out_of_proportion(job, client, everyone)}
     model, trained = initial_model(job, clients[min(clients)].task, start_file)
@@ -665,7 +630,7 @@ def run(job, create_task, timing, start_file, relays, secrets):
 
 def baselines(job, create_task, result):
     """Return the metrics of each model on each client's data, by (model, who trained it, whose data). None stands for all clients."""
-    rounds, indexes, scores = len(result.models) - 1, [i for i, client in result.clients.items() if not isinstance(client, Relay)], {}
+    rounds, indexes, scores = len(result.models) - 1, list(result.clients), {}
 
     def add(kind, trained_on, client, weights, others):
         reports = {}

@@ -29,7 +29,6 @@ REGRESSIONS = [
             },
         },
         Faults(lost_requests={14}, coordinator_crashes={10, 11}, slow={(0, 1): 2.2}, stops_early=True),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -59,7 +58,6 @@ REGRESSIONS = [
         }
         | _SITES,
         Faults(),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -86,7 +84,6 @@ REGRESSIONS = [
         }
         | _SITES,
         Faults(worker_crashes={27, 15}, coordinator_crashes={29}, slow={(1, 1): 2.0}),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -111,7 +108,6 @@ REGRESSIONS = [
             "task.parameters": {"traits": "buffers fewer-samples mutating-evaluate nan-metric no-validation statistics", "odd": "5 of 9"},
         },
         Faults(lost_requests={9}, coordinator_crashes={0, 19}, slow={(3, 2): 2.0}),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -139,7 +135,6 @@ REGRESSIONS = [
         }
         | _SITES,
         Faults(slow={(1, 1): 2.2, (1, 2): 2.2, (1, 3): 2.2}),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -164,7 +159,6 @@ REGRESSIONS = [
         }
         | _SITES,
         Faults(),
-        {3: 2},
         is_random=True,
     ),
     Scenario(
@@ -190,7 +184,6 @@ REGRESSIONS = [
         }
         | _SITES,
         Faults(),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -214,7 +207,6 @@ REGRESSIONS = [
             },
         },
         Faults(),
-        {1: 2},
         is_random=True,
     ),
     Scenario(
@@ -236,7 +228,6 @@ REGRESSIONS = [
             },
         },
         Faults(),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -265,7 +256,6 @@ REGRESSIONS = [
             },
         },
         Faults(failures={31}),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -290,7 +280,6 @@ REGRESSIONS = [
             "task.parameters": {"traits": "diverges-once fails-evaluation fewer-samples mutating-evaluate statistics", "odd": "0 of 4"},
         },
         Faults(lost_requests={20}, lost_replies={18, 5}, slow={(0, 1): 12.0}),
-        {},
         is_random=True,
     ),
     Scenario(
@@ -320,7 +309,6 @@ REGRESSIONS = [
             },
         },
         Faults(),
-        {},
         is_random=True,
     ),
 ]

@@ -48,7 +48,7 @@ def test_each_former_bug_can_still_be_put_back():
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
     options = {"quorum.percent": 75, "workload.minEpochs": 1.0, "security.secureAggregation.mode": mode}
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
-    record = check(Scenario(0, spec, Faults(slow={(3, number): 30.0 for number in (1, 2, 3)}), {}))
+    record = check(Scenario(0, spec, Faults(slow={(3, number): 30.0 for number in (1, 2, 3)})))
     assert record.accepted[3] == {1, 2, 3}
 
 
@@ -56,7 +56,7 @@ def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_
     options = {"security.secureAggregation.mode": "required", "evaluation.metric": "loss", "evaluation.target": 1e9}
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
     for request in range(25, 32):
-        check(Scenario(0, spec, Faults(coordinator_crashes={request}), {}))
+        check(Scenario(0, spec, Faults(coordinator_crashes={request})))
 
 
 @pytest.mark.torch
@@ -71,7 +71,7 @@ def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_
         "evaluation.baselines": True,
     }
     spec = expand(options) | {"task.parameters": {"traits": "buffers large personal", "odd": ""}}
-    record = check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}), {}))
+    record = check(Scenario(0, spec, Faults(coordinator_crashes={killed_at})))
     assert record.events[-1]["resume"] == 1
     assert sum(event.get("model") == "alone" for event in record.events) == 4
 
@@ -90,7 +90,7 @@ def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_ki
     compressed = {"rounds": 5, "transport.upload": "int8", "transport.download": "int8", "aggregation.clipNorm": 0.4}
     spec = expand({"strategy.entrypoint": f"tests.reference.strategies:{strategy}", **compressed, **options})
     spec["task.parameters"] = {"traits": "buffers dtypes large personal", "odd": ""}
-    assert check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}), {})).events[-1]["resume"] == 1
+    assert check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}))).events[-1]["resume"] == 1
 
 
 def test_a_job_with_crashes_replays_from_its_seed():

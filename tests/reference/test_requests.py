@@ -28,7 +28,7 @@ def count_requests(options, rounds):
         return patch.object(WorkerProcess, name, count)
 
     with counting("call"), counting("download"), counting("upload_part"), counting("upload_offset"):
-        check(Scenario(0, spec, Faults(), {}))
+        check(Scenario(0, spec, Faults()))
     return Counter({kind: count / spec["workers.replicas"] for kind, count in counts.items()})
 
 
@@ -63,7 +63,7 @@ def test_a_larger_model_is_downloaded():
 def test_any_response_may_be_lost(options):
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": 1}
     for request in range(round(count_requests(options, 1).total() * spec["workers.replicas"])):
-        check(Scenario(0, spec, Faults(lost_replies={request}), {}))
+        check(Scenario(0, spec, Faults(lost_replies={request})))
 
 
 @pytest.mark.parametrize("options", [{}, {"transport.download": "int8"}], ids=["weights", "deltas"])

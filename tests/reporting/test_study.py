@@ -36,7 +36,7 @@ SPEC = {
 def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("study")
     flat = {f"{part}.{name}": value for part in ("task", "study", "workers") for name, value in SPEC[part].items()}
-    run_job(Scenario(0, {"rounds": 2} | flat, Faults(), {}), folder)
+    run_job(Scenario(0, {"rounds": 2} | flat, Faults()), folder)
     job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "risk"}, "spec": SPEC}
     (folder / "run/job.yaml").write_text(json.dumps(job))
     return folder / "run"

@@ -64,7 +64,7 @@ def by_hand(trained_on, evaluated_on):
 
 
 def run(folder, options):
-    events = run_job(Scenario(0, JOB | options, Faults(), {}), folder).events
+    events = run_job(Scenario(0, JOB | options, Faults()), folder).events
     assert events[-1]["reason"] == "Completed"
     scores = {(one["model"], one.get("trained_on"), one["site"]): one["metrics"] for one in events if one["event"] == "site_evaluated"}
     return scores, [one for one in events if one["event"] == "baseline_missing"]
@@ -122,7 +122,7 @@ def personal_task(context):
 
 def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys):
     options = {"task.entrypoint": f"{__name__}:personal_task", "workers.evaluators": 1, "rounds": 1, "evaluation.baselines": False}
-    summary = run_job(Scenario(0, JOB | options, Faults(), {}), tmp_path).summary
+    summary = run_job(Scenario(0, JOB | options, Faults()), tmp_path).summary
     [record] = [line for line in capsys.readouterr().err.splitlines() if "personal_untrained" in line]
     assert "3.weight" in record
     (tmp_path / "run/logs").mkdir(exist_ok=True)

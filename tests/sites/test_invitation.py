@@ -156,7 +156,7 @@ def test_bad_invitations_are_refused(replies):
     edit(file, address="http://fl.example.org")
     assert "use https://" in refused(*JOIN, "a", folder="d")
     file.write_text(text)
-    edit(file, fedcore="9.0", relay="new")
+    edit(file, fedcore="9.0", novelty="new")
     assert f"written by FedCore 9.0; this is {build_version()}" in refused(*JOIN, "a", folder="d")
 
 

@@ -216,20 +216,3 @@ def test_a_site_whose_worker_has_missed_the_end_writes_its_report(stepped_site, 
     stepped_site.restart()
     reports = [json.loads(path.read_text()) for path in stepped_site.state_dir.glob("*/report.json")]
     assert [(one["result"], one["model"]) for one in reports] == [("the job has ended: Succeeded", None)] * took_part
-
-
-@pytest.mark.parametrize(
-    ("change", "why"),
-    [
-        ({}, ""),
-        ({"indexes": (0, 1)}, "it has 2 worker slots for the site, but a relay fills only one"),
-    ],
-)
-def test_a_job_that_a_relay_cannot_serve_is_refused(change, why):
-    rules = policy(approval="none", relay={"devices": 2, "host": "127.0.0.1"})
-    assert judge(rules, OFFER.model_copy(update=change), CODE, None).why == why
-
-
-def test_a_relay_that_strangers_could_use_makes_the_policy_invalid():
-    with pytest.raises(ValueError, match="other machines can reach the relay: set tokenKey, tlsCert and tlsKey"):
-        policy(relay={"devices": 2, "tokenKey": "devices.key"})

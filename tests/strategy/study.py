@@ -130,8 +130,6 @@ class Descent(FedAvg):
         match self.context.parameters["then"] if round_number == 2 else None:
             case "sum":
                 return Request("train", state, reduce="sum")
-            case "partial sum":
-                return Request("train", state, reduce="sum", partial=True)
             case "all":
                 return Request("train", state, partial=False)
             case "part":

@@ -85,7 +85,7 @@ def run(tmp_path, monkeypatch):
         monkeypatch.setattr(main, "read_job_input", lambda path: replace(read_job_input(path), code=str(code)))
         own = {"strategy.entrypoint": f"{__name__}:Scaled"} if strategy else {}
         spec = expand({**own, "task.entrypoint": f"{__name__}:Task", "task.parameters": {}, "rounds": rounds, **(options or {})})
-        return harness.run_job(Scenario(0, spec, faults or Faults(), {}), tmp_path)
+        return harness.run_job(Scenario(0, spec, faults or Faults()), tmp_path)
 
     return run
 

@@ -27,11 +27,11 @@ WAYS = {
 }
 
 
-def run(folder, strategy, options=None, faults=None, relays=None, **habits):
+def run(folder, strategy, options=None, faults=None, **habits):
     folder.mkdir(exist_ok=True)
     own = {"strategy.entrypoint": f"{study.__name__}:{strategy}", "strategy.methods": study.METHODS, "rounds": 6}
     spec = expand({**own, "task.entrypoint": f"{study.__name__}:Regression", "task.parameters": habits, **(options or {})})
-    return run_job(Scenario(0, spec, faults or Faults(), relays or {}), folder)
+    return run_job(Scenario(0, spec, faults or Faults()), folder)
 
 
 def as_bytes(model):
@@ -80,11 +80,6 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     assert model("same secret", SITES) == first
     secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes().strip()
     assert [path.name for path in (tmp_path / "sites").rglob("*") if path.is_file() and secret in path.read_bytes()] == [".strategy-seed"]
-
-
-def test_a_relay_adds_the_replies_of_all_its_devices(tmp_path):
-    record = run(tmp_path, "least_squares", faults=Faults(slow={(1, 2): 30.0}), relays={3: 2})
-    check_pooled(record.model, [0, 1, 2, 0, 1])
 
 
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
@@ -149,7 +144,7 @@ def test_a_bad_request_names_its_round_and_the_round_that_is_lost(tmp_path):
     assert record.summary["rounds_completed"] == 0, "a resumed run repeats round 1"
 
 
-def test_relays_are_told_if_plain_training_needs_every_client():
+def test_workers_are_told_if_plain_training_needs_every_client():
     order = StepOrder(parameters={"then": "all"}, rounds=3)
     first = take_step(study.Descent, order, None)
     second = take_step(study.Descent, replace(order, round=1), first.version, first.state, [first.version.copy()])
@@ -169,18 +164,6 @@ def test_baselines_are_missing_rather_than_trained_with_other_configs(tmp_path, 
     assert (ending(record)[0], len(missing)) == ("Completed", 4)
     assert all("the configs of the strategy's requests" in reason for reason in missing)
     assert "alone" not in {event["model"] for event in record.events if event["event"] == "site_evaluated"}
-
-
-@pytest.mark.parametrize(
-    ("strategy", "options", "what"),
-    [
-        ("Collect", {"strategy.parameters": {"reduce": "max", "clients": "3"}}, "min, max, concat or each"),
-        ("Descent", {"strategy.parameters": {"then": "partial sum"}}, "a sum with partial=True"),
-    ],
-)
-def test_a_relay_declines_what_it_cannot_combine(strategy, options, what, tmp_path):
-    reason, message = ending(run(tmp_path, strategy, options, relays={3: 2}))
-    assert (reason, f"worker-3: declined: a request for {what} cannot be used with a relay" in message) == ("StrategyFailed", True), message
 
 
 def test_compressed_downloads_do_not_round_the_result_of_done(tmp_path):

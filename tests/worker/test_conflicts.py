@@ -8,20 +8,16 @@ from fedcore.aggregation.tensors.request import REQUEST, Call, ReplyTensor
 from fedcore.client.options import WorkerOptions
 from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.messages import Welcome
-from fedcore.relay.options import RelayOptions
-from fedcore.relay.runner import DeviceRunner
 from fedcore.worker.assembly import options_in_effect
 
 SIMULATED, COUNTS = {"client_sums": {"clients": "0"}}, {"methods": ["train", "counts"]}
 PRIVATE = {"privacy": {"epsilon": 1.0, "delta": 1e-5, "clip": 1.0, "rounds": 1, "epochs": 1.0}}
-RELAY = {"devices": 2, "host": "127.0.0.1"}
 
 
 def refusal(terms, own):
     welcome = Welcome(session="", run_id="", index=0, replicas=1, seed=0, heartbeat_seconds=1, parameters={}, **terms)
-    options = (RelayOptions if "devices" in own else WorkerOptions)(coordinator="http://localhost:1", entrypoint="a:b", **own)
-    devices = DeviceRunner(options, run=print) if "devices" in own else None
-    conflict = find_conflict(options_in_effect(welcome, options, devices))
+    options = WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", **own)
+    conflict = find_conflict(options_in_effect(welcome, options))
     return conflict and (str(conflict.option), str(conflict.other))
 
 
@@ -30,14 +26,10 @@ def refusal(terms, own):
     [
         (SIMULATED, {"policy": "site.yaml", "job": "a", "state_dir": "state"}, ("a site's policy or privacy ledger", "simulation")),
         (SIMULATED, {"privacy_ledger": "ledger", "epsilon_ceiling": 1.0}, ("a site's policy or privacy ledger", "simulation")),
-        (SIMULATED, RELAY, ("simulation", "a relay")),
-        (PRIVATE, RELAY, ("privacy.unit record or patient", "a relay")),
-        ({"evaluator": 0}, RELAY, ("a worker that only evaluates", "a relay")),
         (PRIVATE | COUNTS, {}, ("privacy", "strategy.methods other than train")),
         (PRIVATE | {"baselines": True}, {}, ("evaluation.baselines", "privacy")),
         (COUNTS, {"clip_norm": 1.0}, ("aggregation.clipNorm", "a strategy that does more than train")),
         (COUNTS | {"compression": "int8"}, {}, ("transport.upload int8", "a strategy that does more than train")),
-        (COUNTS, RELAY | {"max_norm": 1.0}, ("aggregation.maxNorm", "a strategy that does more than train")),
         ({"methods": ["train"], "compression": "int8", "baselines": True}, {"clip_norm": 1.0}, None),
         (COUNTS | {"evaluator": 0}, {"clip_norm": 1.0}, None),
     ],

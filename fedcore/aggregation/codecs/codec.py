@@ -42,7 +42,7 @@ class Codec:
     """Encodes an update on the client, and decodes it on the coordinator.
 
     A codec that compresses overrides `name`, `encode`, `size` and `decoder`, and is listed in
-    `fedcore.aggregation.codecs.registry.COMPRESSING`. Workers, relays and simulations then use it. An additive codec overrides `validator`
+    `fedcore.aggregation.codecs.registry.COMPRESSING`. Workers and simulations then use it. An additive codec overrides `validator`
     instead of `decoder`.
     """
 

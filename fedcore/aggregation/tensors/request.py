@@ -52,7 +52,7 @@ class Call(BaseModel):
     config: dict[str, Any]
     reply: dict[str, ReplyTensor] = Field(min_length=1)
     needs_all: bool = False
-    """Whether a relay must have the replies of all its devices."""
+    """Whether a simulation process must have the replies of all its clients."""
 
     @property
     def reductions(self) -> set[Reduction]:

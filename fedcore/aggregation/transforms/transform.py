@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class Transform:
     """Changes an update, or its weight, before it is aggregated.
 
-    A subclass overrides one hook or both, and is listed in `fedcore.aggregation.transforms.registry.TRANSFORMS`. Workers, relays,
+    A subclass overrides one hook or both, and is listed in `fedcore.aggregation.transforms.registry.TRANSFORMS`. Workers,
     simulations and the coordinator then apply it, and jobs that lack what its `option` needs are refused.
 
     Parameters

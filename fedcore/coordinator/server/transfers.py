@@ -287,7 +287,7 @@ class ModelCache:
 
     def __init__(self) -> None:
         self._version = (-1, 0)
-        """Version and modification time of the cached model. The version alone is not enough: a relay may write the same one twice."""
+        """Version and modification time of the cached model. The version alone is not enough: a strategy's request may be renewed."""
         self._memory = bytearray()
         self._loaded: list[bool] = []
         """Whether each piece has been read from disk."""

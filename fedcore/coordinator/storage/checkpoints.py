@@ -274,8 +274,8 @@ class CheckpointStore:
         exists = [self.path(version).with_suffix(suffix).exists() for suffix in (".json", ".json.tmp", ".safetensors.tmp")]
         return exists == [True, True, False]
 
-    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any], version: int = 0) -> StoredVersion:
-        """Copy a checked file as a version, byte for byte."""
+    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
+        """Copy a checked file as version 0, byte for byte."""
 
         def copy(write: Write, _write_optimizer: Write) -> Checked:
             buffer = memoryview(bytearray(PIECE_BYTES))
@@ -288,7 +288,7 @@ class CheckpointStore:
                 offset += count
             return source.checked
 
-        return self.create(version, copy, state)
+        return self.create(0, copy, state)
 
     def _load(self, number: int) -> StoredVersion | str:
         """Return a version, or which of its files is damaged and how."""

@@ -35,18 +35,10 @@ def weights_by_samples(spec: Spec) -> bool:
 
 
 class SampleRatio(Feature):
-    """Compares each claim with the sum of the others. A worker whose samples the job limits explicitly is exempt.
+    """Compares each claim with the sum of the others. A worker whose samples the job limits explicitly is exempt."""
 
-    Parameters
-    ----------
-    state : SharedState
-    setting : str
-        Name of the setting that limits samples, for error messages.
-    """
-
-    def __init__(self, state: SharedState, setting: str = "spec.workers.maxSamples") -> None:
+    def __init__(self, state: SharedState) -> None:
         super().__init__(state)
-        self._setting = setting
         self._claims: dict[int, int] = {}
         """The last number of samples claimed at each index, even if that worker was refused or is absent."""
         self._counted_late: set[int] = set()
@@ -137,5 +129,5 @@ class SampleRatio(Feature):
         """Explain a refusal. The refused worker reads the text, so it must not reveal the others' sample counts."""
         return (
             f"{who} claims {samples} samples, more than {MAX_RATIO:,} times as many as all others together, which would then have almost "
-            f"no weight; correct the count, or allow it by setting {self._setting} to at least {samples}"
+            f"no weight; correct the count, or allow it by setting spec.workers.maxSamples to at least {samples}"
         )

@@ -315,7 +315,7 @@ def _substitute(argument: str, context: Context) -> str:
     }
     for name, value in values.items():
         if name in argument and value is None:
-            why = "set FEDCORE_DATA, or the dataset's path in the site's policy" if name == "{data}" else "a relay does not pass it on"
+            why = "set FEDCORE_DATA, or the dataset's path in the site's policy" if name == "{data}" else "the coordinator has not sent it"
             raise TaskSetupError(f"task.script.args uses {name}, but this worker has no value for it: {why}")
         argument = argument.replace(name, str(value))
     return argument

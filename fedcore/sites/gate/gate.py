@@ -51,8 +51,8 @@ class Gate:
     code_sha256 = ""
     """Checksum of the project's files when the worker started, if a policy has checked them."""
 
-    def __init__(self, options: WorkerOptions, *, relay: bool = False) -> None:
-        self._options, self._is_relay = options, relay
+    def __init__(self, options: WorkerOptions) -> None:
+        self._options = options
         self._protection = Protection()
         self._run = ""
 
@@ -73,8 +73,8 @@ class Gate:
         return abilities
 
     def check_run(self, welcome: Welcome) -> None:
-        """Stop if another run has started at the same address. A relay stops too, because its devices may have policies."""
-        if (self._options.policy is not None or self._is_relay) and welcome.run_id != self._run:
+        """Stop a worker with a policy if another run has started at the same address."""
+        if self._options.policy is not None and welcome.run_id != self._run:
             raise WorkerExitError(ExitStatus(ExitReason.LEFT, "the coordinator has started a different run"))
 
     def admit(self, order: TaskOrder, model: memoryview | None, request: RequestFile | None) -> tuple[TaskOrder, Contribution | None]:
@@ -132,8 +132,8 @@ class Gate:
 class PolicyGate(Gate):
     """Enforces a site's policy, whatever the coordinator says, and writes the audit log."""
 
-    def __init__(self, options: WorkerOptions, *, relay: bool = False) -> None:
-        super().__init__(options, relay=relay)
+    def __init__(self, options: WorkerOptions) -> None:
+        super().__init__(options)
         assert options.state_dir is not None
         self._state_dir = options.state_dir
         self._registered = Abilities()
@@ -210,8 +210,7 @@ class PolicyGate(Gate):
         if is_known and (samples := abilities.samples or abilities.eval_samples) < (needed := self._grant.min_samples("train")):
             raise self._refusal(f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to take part", _TOO_FEW_SAMPLES)
         self._registered = replace(abilities, samples=self.rounded(abilities.samples), eval_samples=self.rounded(abilities.eval_samples))
-        if not self._is_relay:
-            self._count_change("samples", [self._registered.samples, self._registered.eval_samples], "the sample counts have changed")
+        self._count_change("samples", [self._registered.samples, self._registered.eval_samples], "the sample counts have changed")
         return self._registered
 
     # -- requests --------------------------------------------------------------------------------------------------------------------------
@@ -276,7 +275,7 @@ class PolicyGate(Gate):
     @property
     def _key(self) -> str:
         """Identifies an answer. One from before an approved rollback, or before the site changed its code or its counts, is obsolete."""
-        samples = 0 if self._is_relay else (self._registered.samples, self._registered.eval_samples)
+        samples = self._registered.samples, self._registered.eval_samples
         return json.dumps([self._ticket, self._counts.rollbacks, self.code_sha256, samples])
 
     # -- answers ---------------------------------------------------------------------------------------------------------------------------
@@ -292,8 +291,6 @@ class PolicyGate(Gate):
 
     def _count(self, method: str, samples: int) -> int:
         known = self._registered
-        if self._is_relay:  # its counts follow its devices
-            return self.rounded(samples)
         if not (known.eval_samples_unknown if method == _EVALUATION else known.samples_unknown):
             return known.eval_samples if method == _EVALUATION else known.samples
         if self._protection.hides_metrics:
@@ -315,7 +312,8 @@ class PolicyGate(Gate):
             self._refuse(self._rule.check_reply(self._method, _data_bytes(answer.weights)))
             if problem := self._check_samples(own.samples):
                 log_event("declined", at="warning", round=order.round, reason=problem)
-                answer, failure = Contribution(UpdateReport(base=own.base, declined=REFUSED)), "" if self._is_relay else problem
+                answer = Contribution(UpdateReport(base=own.base, declined=REFUSED))
+                failure = problem
         if failure:
             self._count_failure(failure)
         if kind is not TaskKind.FINISH and answer.report.declined:  # not stored, so that the site can correct its data
@@ -470,9 +468,9 @@ class PolicyGate(Gate):
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, message, cause=PublicCause.AUDIT_LOG)) from error
 
 
-def make_gate(options: WorkerOptions, *, relay: bool = False) -> Gate:
-    """Return the gate of a worker or relay."""
-    return (Gate if options.policy is None else PolicyGate)(options, relay=relay)
+def make_gate(options: WorkerOptions) -> Gate:
+    """Return the gate of a worker."""
+    return (Gate if options.policy is None else PolicyGate)(options)
 
 
 def _digest(value: object) -> str:

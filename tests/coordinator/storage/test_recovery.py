@@ -30,7 +30,7 @@ SECURE = {"security.secureAggregation.mode": "required"}
 def run(folder, options, faults=None):
     folder.mkdir(exist_ok=True)
     spec = expand({"aggregation.algorithm": "fedavgm", "workload.policy": "fixed", **options})
-    return run_job(Scenario(0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults(), {}), folder)
+    return run_job(Scenario(0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults()), folder)
 
 
 def flip(path, position=-3):

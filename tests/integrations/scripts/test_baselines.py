@@ -77,7 +77,7 @@ def run(folder, monkeypatch, *, baselines):
     spec |= {"task.script.path": "train.py", "task.script.args": args, "evaluation.baselines": baselines}
     with monkeypatch.context() as patch:
         patch.setattr(Cluster, "_worker_options", worker_options)
-        record = run_job(Scenario(0, spec, Faults(), {}), folder)
+        record = run_job(Scenario(0, spec, Faults()), folder)
     assert record.events[-1]["reason"] == "Completed"
     return record
 

@@ -63,7 +63,7 @@ ACCEPTED = {
 
 def run(folder, before, inside):
     spec = {"rounds": 3, "workers.replicas": 1, "workload.epochs": 1, "task.script.path": "train.py"}
-    return run_script(SCRIPT.format(before=before, inside=inside), Scenario(0, spec, Faults(), {}), folder)
+    return run_script(SCRIPT.format(before=before, inside=inside), Scenario(0, spec, Faults()), folder)
 
 
 @pytest.mark.parametrize("name", REFUSED)

@@ -115,5 +115,5 @@ def test_a_job_with_state_in_files_survives_crashes(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     spec = expand({"rounds": 4, "workers.replicas": 2, "workload.policy": "fixed", "quorum.percent": 100})
     spec = {name: value for name, value in spec.items() if not name.startswith("task.")} | {"task.script.path": "train.py"}
-    record = run_job(Scenario(0, spec, Faults(coordinator_crashes={12}, worker_crashes={8, 15}), {}), tmp_path)
+    record = run_job(Scenario(0, spec, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), tmp_path)
     assert record.model["w"].item() == 2 + 4 + 8 + 16

@@ -76,7 +76,7 @@ def job(folder, monkeypatch, options, faults):
     spec = expand({"rounds": 3, "workers.replicas": 3, "workload.policy": "fixed", "quorum.percent": 100, **options})
     del spec["task.entrypoint"]
     spec = {name: value for name, value in spec.items() if not name.startswith("task.parameters")}
-    return run_job(Scenario(0, spec | {"task.script.path": "train.py", "task.script.args": ["{index}"]}, faults, {}), folder)
+    return run_job(Scenario(0, spec | {"task.script.path": "train.py", "task.script.args": ["{index}"]}, faults), folder)
 
 
 def expected_walk():

@@ -129,7 +129,7 @@ def draw(seed):
     )
     if workers > 1 and rng.random() < 0.7:
         faults.slow = {(rng.randrange(workers), rng.randrange(1, rounds)): 30.0}
-    return write(idioms), Scenario(seed, spec, faults, {}, is_random=True)
+    return write(idioms), Scenario(seed, spec, faults, is_random=True)
 
 
 def write(idioms):

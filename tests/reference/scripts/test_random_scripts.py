@@ -40,7 +40,7 @@ for epoch in fedcore.epochs(epochs, model, optimizer, scheduler, samples=10):
 
 def job(options, **faults):
     script = {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
-    return Scenario(0, {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options}, Faults(**faults), {})
+    return Scenario(0, {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options}, Faults(**faults))
 
 
 @pytest.mark.parametrize("seed", SHORT_RUN)

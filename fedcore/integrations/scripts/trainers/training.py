@@ -42,7 +42,7 @@ def job_epochs() -> float:
     """Return the job's rounds times its maximum number of epochs per round."""
     job = current_job()
     if job is None or job.epochs is None:
-        raise TaskSetupError("fedcore.federate needs the length of the job, which a relay does not pass on to its devices")
+        raise TaskSetupError("fedcore.federate needs the length of the job, which the coordinator has not sent")
     return job.epochs
 
 
