@@ -10,20 +10,20 @@ workers. Everything optional is a `RoundProtocol` or a `Feature`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedcore._util.text import count
 from fedcore.engine import messages as msg
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.dispatcher import Dispatcher
-from fedcore.engine.driver import Driver
 from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
 from fedcore.engine.membership import Members
+from fedcore.engine.missing import find_missing
 from fedcore.engine.quorum import QuorumMet
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
 from fedcore.protocol.events import SiteEvaluated, SpecChanged
 from fedcore.protocol.messages import TaskKind
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.spec.models import DEFINING_PARTS
 from fedcore.spec.quorum import required
 
@@ -31,15 +31,18 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.engine.feature import Feature
+    from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
     from fedcore.protocol.events import VersionEvaluated
+    from fedcore.protocol.progress import Missing
     from fedcore.spec import Spec
 
+_FeatureT = TypeVar("_FeatureT", bound="Feature")
 _WAITED_TOO_LONG = {EndReason.QUORUM_LOST, EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.DEADLINE_EXCEEDED}
 
 
-class Engine(Driver):
+class Engine:
     """Runs one job. Use `fedcore.coordinator.assembly.build_engine`, which selects the protocol and the features from the spec.
 
     Parameters
@@ -62,6 +65,86 @@ class Engine(Driver):
         self._active_since = now - active_seconds
         self._told_to_end = False
         """Whether the supervisor has asked the job to end. If so, the final stages do not wait for workers."""
+
+    # -- read-only views of the state ------------------------------------------------------------------------------------------------------
+
+    def feature(self, kind: type[_FeatureT]) -> _FeatureT | None:
+        """Return the feature or protocol of this class; None if it is not in use."""
+        return next((feature for feature in self.dispatcher.features if isinstance(feature, kind)), None)
+
+    @property
+    def phase(self) -> Phase:
+        """Phase of the job."""
+        if self.end is not None:
+            return self.end.phase
+        if self.stage is Stage.STARTING:
+            return Phase.STARTING
+        return Phase.RUNNING if self.quorum.met else Phase.DEGRADED
+
+    @property
+    def spec(self) -> Spec:
+        """The current spec."""
+        return self.state.spec
+
+    @property
+    def run_id(self) -> str:
+        """Identifier of the run; it stays the same after a restart."""
+        return self.state.run_id
+
+    @property
+    def stage(self) -> Stage:
+        """The current stage."""
+        return self.state.stage
+
+    @property
+    def end(self) -> msg.JobEnd | None:
+        """The result of the job; None while it runs."""
+        return self.state.end
+
+    @property
+    def members(self) -> Members:
+        """The registered workers."""
+        return self.state.members
+
+    @property
+    def quorum(self) -> QuorumMet:
+        """Whether there is a quorum."""
+        return self.state.quorum
+
+    @property
+    def required(self) -> int:
+        """Number of updates that a round needs."""
+        return self.state.required
+
+    @property
+    def version(self) -> int | None:
+        """Number of the newest global model; None before the initial weights exist."""
+        return self.state.version
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The latest evaluation metrics."""
+        return self.state.metrics
+
+    @property
+    def missing(self) -> list[Missing]:
+        """The workers that are absent or owe an answer."""
+        return find_missing(self.state, self.dispatcher)
+
+    @property
+    def round(self) -> Round | None:
+        """The open round, or the last one."""
+        return self.state.round
+
+    @property
+    def round_open(self) -> bool:
+        """Whether a round is open."""
+        return self.state.round_open
+
+    @property
+    def current_round(self) -> int:
+        """Number of the open round, or of the last one; 0 before the first."""
+        return self.state.current_round
 
     @property
     def size(self) -> dict[str, Any]:

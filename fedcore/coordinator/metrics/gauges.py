@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from fedcore._util.process.metrics import MetricDefinition
     from fedcore.coordinator.metrics.counters import MetricsState
-    from fedcore.engine.driver import Driver
+    from fedcore.engine.engine import Engine
     from fedcore.engine.membership import Worker
     from fedcore.protocol.events import UpdateCompared
 
@@ -87,7 +87,7 @@ _MAX_NAME_CHARS = 64
 """Maximum length of such a metric's name."""
 
 
-def job_series(engine: Driver, history: MetricsState, *, resumes: int) -> Iterator[Series]:
+def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterator[Series]:
     """Yield the job-level series. Values that are not known yet are omitted."""
     yield from _state(engine, history)
     yield from _quorum(engine, history)
@@ -102,7 +102,7 @@ def job_series(engine: Driver, history: MetricsState, *, resumes: int) -> Iterat
         yield m.MODEL_BYTES, (), history.model_bytes
 
 
-def _state(engine: Driver, history: MetricsState) -> Iterator[Series]:
+def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
     spec, end = engine.spec, engine.end
     yield from _one_of(m.PHASE, engine.phase)
     yield from _one_of(m.FINISHED, None if end is None else end.reason)
@@ -121,7 +121,7 @@ def _one_of(metric: MetricDefinition, value: str | None) -> Iterator[Series]:
         yield metric, (known,), float(known == value)
 
 
-def _quorum(engine: Driver, history: MetricsState) -> Iterator[Series]:
+def _quorum(engine: Engine, history: MetricsState) -> Iterator[Series]:
     yield m.REQUIRED_UPDATES, (), engine.required
     if engine.round is not None:
         yield m.ACCEPTED_UPDATES, (), engine.round.accepted
@@ -147,7 +147,7 @@ def _last_round(history: MetricsState) -> Iterator[Series]:
         yield m.TRAIN_METRIC, (name,), trained[name]
 
 
-def _evaluation(engine: Driver) -> Iterator[Series]:
+def _evaluation(engine: Engine) -> Iterator[Series]:
     if engine.state.metrics_version is None:
         return
     yield m.EVAL_VERSION, (), engine.state.metrics_version
@@ -176,7 +176,7 @@ def _as_labels(names: Iterable[str]) -> list[str]:
     return [name for name in sorted(names) if len(name) <= _MAX_NAME_CHARS and name.isprintable()][:_MAX_TASK_METRICS]
 
 
-def read_workers(engine: Driver, history: MetricsState, now: float, unix_now: float) -> tuple[list[WorkerReading], list[Series]]:
+def read_workers(engine: Engine, history: MetricsState, now: float, unix_now: float) -> tuple[list[WorkerReading], list[Series]]:
     """Return the candidates for per-worker series, one for each name, and the series that count the workers in each state."""
     training, evaluators = _training(engine), range(engine.spec.workers.trainers, engine.spec.workers.replicas)
     counts = dict.fromkeys(m.WORKERS.labels[0].values, 0)
@@ -192,7 +192,7 @@ def read_workers(engine: Driver, history: MetricsState, now: float, unix_now: fl
     return list(readings.values()), [(m.WORKERS, (state,), count) for state, count in counts.items()]
 
 
-def _training(engine: Driver) -> frozenset[int]:
+def _training(engine: Engine) -> frozenset[int]:
     if not engine.round_open or engine.round is None:
         return frozenset()
     participants = engine.round.participants.items()
