@@ -29,8 +29,7 @@ _PENDING, _COMMITTED = "pending", "safetensors"
 _CHECKSUM = "checksum"
 """Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor set to zero."""
 _KEPT = 2
-"""Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older checkpoint or to before a late update.
-"""
+"""Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older checkpoint."""
 
 
 class StateStore:

@@ -133,10 +133,6 @@ class Aggregator:
         self._stored: StoredVersion | None = None
         self._waiting: list[_Accepted] = []
         self._kept: list[_Accepted] = []
-        self._late: list[_Accepted] = []
-        """Updates that missed their round. They are added when the next round closes."""
-        self._bases: dict[int, StoredVersion] = {}
-        """The base of the latest round and of the previous one, by round number."""
         self._merging: asyncio.Task[None] | None = None
         self._aggregation: RoundAggregation | None = None
         self._budget: MemoryBudget | None = None
@@ -147,7 +143,6 @@ class Aggregator:
     def begin(self, stored: StoredVersion) -> None:
         """Start the next round from this global model."""
         self._stored = stored
-        self._bases = {number: one for number, one in self._bases.items() if number == stored.version} | {stored.version + 1: stored}
         request = _read_request(stored) if self._takes_requests else None
         self.base = BaseVersion(stored.checked, _open(stored.path)) if request is None else _blank_reply(request)
         self.any_length = request is not None and request.call.any_length
@@ -162,12 +157,6 @@ class Aggregator:
         assert self._stored is not None
         self._masked = MaskedMean(base, self._encoding, self._groups(self._stored.version + 1), workspace)
         return self._masked
-
-    def base_of(self, round_number: int) -> BaseVersion:
-        """Return the base of a round, which must be the latest round or the previous one."""
-        stored = self._bases[round_number]
-        assert self.base is not None
-        return self.base if stored is self._stored else BaseVersion(stored.checked, _open(stored.path))
 
     def refusal(self, upload: Upload) -> str | None:
         """Return a reason to reject this update if adding it would exceed the memory budget of the exact sums, else None."""
@@ -195,13 +184,12 @@ class Aggregator:
         samples: int,
         index: int,
         *,
-        late: bool = False,
         transforms: Sequence[Transform] = (),
     ) -> None:
         """Queue an update to be transformed and added. If that fails, later updates are not added, and `close` raises the error."""
         file = self._codec.stored_as(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
         accepted = _Accepted(upload, file, () if self._codec.additive else transforms)
-        (self._late if late else self._waiting).append(accepted)
+        self._waiting.append(accepted)
         if self._budget is not None:
             self._budget.add(upload.checked)
         small = upload.size_bytes * len(self._waiting) < _WORTH_A_THREAD_BYTES
@@ -269,9 +257,8 @@ class Aggregator:
         if not accepted.transforms:
             return file
         assert self._stored is not None
-        origin, body = self._bases[upload.round], upload.file.map()
-        trained_from = None if origin is self._stored else _map(origin)
-        update = Update(ModelBytes(file.checked.layout, body), _map(self._stored), file.samples, trained_from)
+        body = upload.file.map()
+        update = Update(ModelBytes(file.checked.layout, body), _map(self._stored), file.samples)
         if not apply_on_server(accepted.transforms, update):
             return replace(file, samples=update.samples)
         checked = check_file(file.readinto_at, body.nbytes, any_values=True)  # exact sums need the exponents of the new values
@@ -304,13 +291,11 @@ class Aggregator:
             The masks cannot be removed.
         """
         last, self._waiting = self._waiting, []  # take the queue before the coroutine starts, or `_merge_waiting` would drain it first
-        late, self._late = self._late, []
-        return self._close(last, late, version, state, sync, masked)
+        return self._close(last, version, state, sync, masked)
 
     async def _close(
         self,
         last: Sequence[_Accepted],
-        late: Sequence[_Accepted],
         version: int,
         state: Mapping[str, Any],
         sync: Callable[[], None],
@@ -320,12 +305,10 @@ class Aggregator:
             await self._merging
 
         def write() -> WrittenVersion:
-            if late:
-                self._add(late)
             return self._write(version, state, [self._transform(one) for one in last], sync, masked)
 
         written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
-        for accepted in (*self._kept, *last, *late):
+        for accepted in (*self._kept, *last):
             self._release(accepted.upload)
         self._kept.clear()
         self.begin(written.stored)
@@ -445,7 +428,7 @@ def _map(stored: StoredVersion) -> ModelBytes:
 def _open(path: Path) -> ReadAt:
     """Return a function that reads this file.
 
-    The file stays open until the function is garbage collected, because a late upload may still need this global model.
+    The file stays open until the function is garbage collected, because an upload that outlasts its round still reads this global model.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 

@@ -279,7 +279,7 @@ class Api:
         runtime, spec = self._runtime, self._runtime.engine.spec
         round_number, length, compression = identity.round, identity.size_bytes, identity.compression
         runtime.partial_uploads.drop(identity.worker)
-        version = None if round_number == 0 else runtime.aggregator.base_of(round_number)
+        version = None if round_number == 0 else runtime.aggregator.base
         codec = None if version is None and compression else runtime.aggregator.codec_of(compression)
         if codec is None:
             text = f"{COMPRESSION_HEADER}: {compression[:20]} is not valid for this job, whose transport.upload is {spec.transport.upload}"

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from fedcore.engine.engine import Engine
 from fedcore.engine.evaluation_job import EvaluationJob
 from fedcore.engine.features.client_states import ClientStates
-from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
@@ -77,7 +76,7 @@ def build_engine(
     state = SharedState(spec, run_id, now)
     plain = PlainRounds(state) if curator is None else ClientPrivateRounds(state, curator)
     protocol = plain if spec.masking is None else SecureRounds(state, held, rollbacks)
-    features: list[Feature] = [] if spec.only_evaluates else [LateUpdates(state), ModelSelection(state)]
+    features: list[Feature] = [] if spec.only_evaluates else [ModelSelection(state)]
     if spec.strategy is not None:
         features.append(StrategyRounds(state))
     if spec.evaluation.baselines:

@@ -238,10 +238,10 @@ class Runtime:
                     call.set_result(reply)
             case Event():
                 self._record(effect)
-            case msg.Merge(upload_id, worker, samples, index, late):
+            case msg.Merge(upload_id, worker, samples, index):
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index, late=late, transforms=self._make_transforms())
+                self.aggregator.merge(upload, worker, samples, index, transforms=self._make_transforms())
             case msg.HoldSum(state):
                 self._background(self._hold({**state, "code": self._code}))
             case msg.ResumeSum(updates):
@@ -339,9 +339,8 @@ class Runtime:
 
     def _written(self, written: WrittenVersion) -> None:
         stored = written.stored
-        oldest_round = stored.version + 1 - self.engine.spec.quorum.late_rounds
-        self.uploads.drop_older(oldest_round)
-        self.partial_uploads.drop_older(max(oldest_round, 1))  # initial weights are never late
+        self.uploads.drop_older(stored.version + 1)
+        self.partial_uploads.drop_older(stored.version + 1)
         if self.engine.end is None:
             for compared in written.compared:
                 self._record(UpdateCompared(round=stored.version, **compared._asdict()))

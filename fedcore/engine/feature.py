@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import SubmitUpdate
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.events import VersionEvaluated
@@ -94,13 +93,6 @@ class Feature:
 
     def on_written(self, saved: Mapping[str, Any]) -> None:
         """Observe the checkpoint entries of a new global model, once it is on disk."""
-
-    def awaits(self, worker: Worker, round_number: int) -> bool:
-        """Return whether this feature still wants the worker's update, although its round has closed."""
-        return False
-
-    def take(self, worker: Worker, event: SubmitUpdate, arrived: float) -> None:
-        """Accept a valid late update for which `awaits` is true. ``arrived`` is the time of its arrival."""
 
     # -- evaluations and the end -----------------------------------------------------------------------------------------------------------
 

@@ -248,8 +248,6 @@ class Merge:
     worker: str
     samples: int
     index: int
-    late: bool = False
-    """Whether the update missed the round that closed last, and counts in the next one instead."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -271,7 +271,6 @@ class SharedState:
         report: UpdateReport | None = None,
         reason: Rejection | None = None,
         detail: str = "",
-        counts_in: int | None = None,
     ) -> UpdateReceived | None:
         """Record an ``update_received`` event and return it. For the initial weights, record nothing and return None."""
         if round_number == 0:
@@ -290,7 +289,6 @@ class SharedState:
             samples=None if report is None else report.samples,
             bytes=size_bytes,
             staleness_rounds=max(self.current_round - round_number, 0) if result is Result.STALE else 0,
-            counts_in=counts_in,
             base_version=round_number - 1,
             train_loss=None if report is None else report.train_loss,
             train_metrics=None if report is None else dict(report.train_metrics) or None,

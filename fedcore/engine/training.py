@@ -149,7 +149,7 @@ class TrainingRounds:
         state = self._state
         if state.round_open and round_number == state.current_round:
             return state.stage is Stage.OPEN or worker.index in (self._protocol.members or ())
-        return any(feature.awaits(worker, round_number) for feature in self._features)
+        return False
 
     def note_progress(self, worker: Worker, done: float, now: float) -> None:
         """Store the fraction of its task that a worker has done."""
@@ -166,11 +166,8 @@ class TrainingRounds:
         ``report`` is None if the worker is only starting its upload.
         """
         state, closed, current = self._state, self._state.closed, self._state.round
-        if closed is not None and (round_number, base) == (closed.number, closed.base):
-            if worker.index in closed.counted:
-                return Result.DUPLICATE
-            if upload and any(feature.awaits(worker, round_number) for feature in self._features):
-                return Result.ACCEPTED
+        if closed is not None and (round_number, base) == (closed.number, closed.base) and worker.index in closed.counted:
+            return Result.DUPLICATE
         if not state.round_open or current is None or (round_number, base) != (current.number, current.base):
             return Result.STALE
         if (verdict := self._protocol.judge(worker, report, upload=upload)) is not None:
@@ -194,10 +191,6 @@ class TrainingRounds:
         """Add a valid update to its round. `judge` must have accepted it."""
         report, weight = event.report, event.report.samples
         arrived = now if event.received_at is None else event.received_at
-        taker = next((feature for feature in self._features if feature.awaits(worker, event.round)), None)
-        if taker is not None:
-            taker.take(worker, event, arrived)
-            return
         if self._state.stage is Stage.OPEN:  # in an exchange, the round has already counted the worker
             current, participant = self._round, self._participant(worker, now)
             current.accept(worker.index, ClientMetrics.of_training(report), now)

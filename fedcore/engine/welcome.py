@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.messages import Welcome
-from fedcore.spec.models import DEFINING_PARTS
 
 if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
@@ -39,8 +38,7 @@ def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None, *, evalu
     training = {
         "clip_norm": spec.aggregation.clip_norm,
         "compression": spec.compression,
-        # Omit the other transforms: only the coordinator applies them, and they may change while the job runs.
-        "transforms": {path: value for path, value in spec.transforms.items() if path.partition(".")[0] in DEFINING_PARTS},
+        "transforms": spec.transforms,
         "encoding": spec.encoding,
         "masking": spec.masking,
         "privacy": spec.privacy_plan,

@@ -17,7 +17,6 @@ class Capability(Enum):
     OWN_WORKER = "a worker for each client"
     DELTA = "updates that start from the global model"
     SAMPLE_WEIGHTS = "a mean that is weighted by samples"
-    ONE_ROUND = "all updates to come from the same round"
     SUM = "the sum of the updates"
     PUBLIC_SAMPLE = "a sample of fixed size that may be published"
     PUBLIC_NORMS = "to publish something about the norm of each update"

@@ -33,7 +33,7 @@ MAX_CHANGE = Option("transport.maxChange", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 COMPARE_UPDATES = Option(
     "aggregation.compareUpdates",
-    needs={Capability.DELTA, Capability.ONE_ROUND, Capability.PUBLIC_NORMS},
+    needs={Capability.DELTA, Capability.PUBLIC_NORMS},
     needs_for_now={Capability.OWN_WORKER},
 )
 PRIVACY = Option(

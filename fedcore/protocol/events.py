@@ -300,7 +300,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon", "counts_in", "train_metrics"})
+    omitted_if_none = frozenset({"detail", "epsilon", "train_metrics"})
 
     event: Literal["update"] = "update"
     round: int
@@ -322,8 +322,6 @@ class UpdateReceived(Event):
     """Size of the uploaded file."""
     staleness_rounds: int = 0
     """How many rounds late it came."""
-    counts_in: int | None = None
-    """Round in which a stale update still counts, with ``quorum.lateRounds``."""
     base_version: int = 0
     """Version of the global model that it was trained from."""
     train_loss: float | None = None

@@ -135,8 +135,6 @@ class RunState:
     _opened: RoundOpened | None = None
     _accepted: set[str] = field(default_factory=set)
     """Workers with an accepted update in the latest round."""
-    _late: set[tuple[int, int, str]] = field(default_factory=set)
-    """Late updates that count: the coordinator process that received them, the round that they count in, and the worker."""
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> RunState:
@@ -276,7 +274,7 @@ class RunState:
         before = self._opened
         if before is not None and before.round < event.round and before.round not in self.with_quorum:
             self.with_quorum[before.round] = len(self._accepted) >= before.required  # the coordinator was killed before it logged the end
-            self._count_contributors(before)
+            self.contributors |= self._accepted
         self._opened, self._accepted = event, set()
         self.traffic.add(event)
 
@@ -284,8 +282,6 @@ class RunState:
         self.updates[_RESULT_NAMES[event.result]] += 1
         if event.result is Result.ACCEPTED and self._opened is not None and event.round == self._opened.round:
             self._accepted.add(event.worker)
-        if event.counts_in is not None:
-            self._late.add((event.resume, event.counts_in, event.worker))
 
     def _close_round(self, event: RoundClosed) -> None:
         self.epsilon = event.epsilon
@@ -298,15 +294,9 @@ class RunState:
             self.with_quorum[event.round] = event.accepted >= event.required
             if len(self.with_quorum) < event.round:  # the log lacks rounds, because files were lost or restored
                 self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
-            self._count_contributors(event)
+            self.contributors |= self._accepted
             if self.evaluated is not None and self.evaluated.final:
                 self._select_from(self.selectable.keys() - {self.evaluated.version})
-        self._late = {entry for entry in self._late if entry[1] > event.round}
-
-    def _count_contributors(self, end: RoundOpened | RoundClosed) -> None:
-        self.contributors |= self._accepted | {
-            worker for resume, number, worker in self._late if (resume, number) == (end.resume, end.round)
-        }
 
     def _roll_back(self, event: RolledBack) -> None:
         kept = -1 if event.version is None else event.version

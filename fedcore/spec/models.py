@@ -26,7 +26,6 @@ from fedcore._util.text import count as pluralize
 from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
 from fedcore.aggregation.codecs.registry import COMPRESSING
 from fedcore.aggregation.transforms.registry import TRANSFORMS
-from fedcore.aggregation.transforms.staleness import Staleness
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.disclosure import DATASET_NAME
@@ -561,8 +560,6 @@ class Quorum(Model):
     """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites."""
     workers_per_round: int | None = Field(None, ge=1, le=1000)
     """Number of workers that each round samples at random. A worker that drops out is replaced. If unset, all workers are selected."""
-    late_rounds: int = Field(0, ge=0, le=1)
-    """If 1, a slow worker keeps training when its round closes, and its delta counts in the next round at half weight."""
 
     @model_validator(mode="after")
     def _grace_fits(self) -> Self:
@@ -965,7 +962,7 @@ _ONLY_EVALUATES = "self.workers.evaluators == self.workers.replicas"
 _EVALUATION_JOB = "a job in which all workers are evaluators"
 _FOR_TRAINING = (
     *("rounds", "strategy", "simulation", "privacy", "workload", "aggregation", "transport", "evaluation"),
-    *(f"quorum.{name}" for name in ("percent", "min_workers", "grace_seconds", "workers_per_round", "late_rounds")),
+    *(f"quorum.{name}" for name in ("percent", "min_workers", "grace_seconds", "workers_per_round")),
 )
 _MAX_ROUNDS = 100_000
 _UNMASKED = f"!{SECURE_CEL}"
@@ -1325,11 +1322,6 @@ class Spec(Model):
             **({} if "loss_grace_period_seconds" in self.quorum.model_fields_set else {"quorum": quorum}),
         }
         return self.model_copy(update=defaults)
-
-    @property
-    def excludes_late_updates(self) -> bool:
-        """Whether this job cannot take late updates, which may be turned on while it runs."""
-        return find_conflict([*options_of(self), Staleness.option]) is not None
 
     @model_validator(mode="after")
     def _quorum_fits(self) -> Self:

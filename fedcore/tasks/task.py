@@ -140,8 +140,7 @@ class TracksAccepted(Protocol):
         """Commit what ``train`` did in this round, because its update has counted.
 
         It is called before the next ``train``, ``evaluate`` or ``finish``, and may be called again after a restart. `Context.state` is then
-        as that training left it. It is not called for an update that was rejected or dropped, with one exception: a late update is
-        lost if the coordinator restarts before the next round closes. `Context.state` is then rolled back, but this call is not undone.
+        as that training left it. It is not called for an update that was rejected or dropped.
 
         Parameters
         ----------

@@ -26,14 +26,6 @@ def test_only_updates_in_the_aggregate_count_also_after_a_restart(bottle):
     assert counted(job, range(3)) == [2, 1, 2]
 
 
-def test_a_late_update_counts_when_it_is_accepted(bottle):
-    job = bottle(2, quorum={"percent": 50, "graceSeconds": 0, "lateRounds": 1})
-    job.begin()
-    job.submit(0, 1)
-    assert job.submit(1, 1).result == "accepted"
-    assert counted(job, range(2)) == [1, 1]
-
-
 def test_a_simulation_with_other_processes_forgets_what_counted(bottle):
     parts = {"quorum": {"percent": 50, "graceSeconds": 0}, "simulation": {"clients": 10}}
     job = bottle(2, **parts)

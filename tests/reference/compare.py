@@ -86,19 +86,13 @@ def check(scenario):
     assert_same_tensors(record.best or {}, {} if best is None else expected.models[best], "the best model")
     for number, event in closed.items():  # with client-level privacy, each upload counts as one sample
         assert event["samples"] == (event["accepted"] if job.client_private else expected.rounds[number].samples)
-    # A client is told that its late update has counted before that is durable.
-    revoked = record.late - {(index, number) for number, indexes in timing.late.items() for index in indexes}
-    # Noisy metrics are released once for each global model, so they may come from a client state that was revoked afterwards.
-    if not (revoked and job.private and "personal" in job.parameters["traits"]):
-        check_metrics(scenario, job, record, closed, expected)
+    check_metrics(scenario, job, record, closed, expected)
     if not job.simulated:  # there the summary lists processes
-        absent = set(range(job.clients)).difference(*(expected.rounds[n].counted | timing.late[n] for n in closed))
+        absent = set(range(job.clients)).difference(*(expected.rounds[n].counted for n in closed))
         names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]
         assert record.summary["workers_left_out"] == names, "workers_left_out in the summary"
     unknown = find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
     clients = {index: client for index, client in expected.clients.items() if index not in unknown}
-    for index, number in revoked:
-        record.accepted[index].discard(number)
     for index in range(job.clients, job.clients + job.evaluators):
         assert_same_tensors(record.finished.pop(index)[0], expected.models[-1], "the final model of an evaluator")
     check_clients(record, clients, expected.models[-1])
@@ -148,7 +142,8 @@ def read_secrets(scenario, job, record, closed):
 def read_timing(job, record, closed):
     """Read from the events which updates arrived in time. An update is lost with the coordinator unless its round was closed."""
     trainings = record.trainings
-    on_time, late, answered = {number: set() for number in closed}, defaultdict(set), defaultdict(set)
+    on_time = {number: set() for number in closed}
+    answered = defaultdict(set)
     lost, evaluated = set(), False
     for event in record.events:
         worker = int(event.get("worker", "worker-0").removeprefix("worker-"))
@@ -157,14 +152,12 @@ def read_timing(job, record, closed):
             lost |= set(range(job.clients))
         if event["event"] in {"worker_lost", "worker_registered"} and not evaluated:
             (lost.add if event["event"] == "worker_lost" else lost.discard)(worker)
-        number = event.get("counts_in", event.get("round"))
-        if event["event"] == "update" and number in closed and event["resume"] == closed[number]["resume"]:
-            if "counts_in" in event:
-                late[event["round"]].add(worker)
-            elif event["result"] == "accepted":
-                on_time[number] |= {client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)}
-                answered[number] |= set(range(job.clients * worker // job.workers, job.clients * (worker + 1) // job.workers))
-    return model.Timing(on_time, late, {key: epochs for key, (_, epochs) in trainings.items()}, answered, lost, record.cohorts)
+        number = event.get("round")
+        is_accepted = event["event"] == "update" and event["result"] == "accepted"
+        if is_accepted and number in closed and event["resume"] == closed[number]["resume"]:
+            on_time[number] |= {client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)}
+            answered[number] |= set(range(job.clients * worker // job.workers, job.clients * (worker + 1) // job.workers))
+    return model.Timing(on_time, {key: epochs for key, (_, epochs) in trainings.items()}, answered, lost, record.cohorts)
 
 
 def check_participation(scenario, job, record, timing, expected):
@@ -173,7 +166,6 @@ def check_participation(scenario, job, record, timing, expected):
     lowest, highest = spec.get("workload.minEpochs", 0.1), spec.get("workload.maxEpochs", job.epochs)
     for (_, number), epochs in timing.epochs.items():
         assert epochs == job.epochs if spec.get("workload.policy") == "fixed" or number == 1 else lowest <= epochs <= highest
-    assert spec.get("quorum.lateRounds") or not any(timing.late.values())
     is_only_slow = not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
     for number, one in expected.rounds.items():
         where = f"round {number}: {one}"

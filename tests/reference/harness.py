@@ -38,7 +38,6 @@ from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.main import Coordinator
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
-from fedcore.engine.features.late_updates import LateUpdates
 from fedcore.engine.messages import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.privacy import metrics
@@ -115,8 +114,6 @@ class Record:
     """The final model and the client state, by client."""
     cohorts: dict = field(default_factory=dict)
     """The members of each secure sum, by round."""
-    late: set = field(default_factory=set)
-    """Worker and round of each late update that was accepted. With a bucket, a crash may lose its event."""
     ledger: list = field(default_factory=list)
     """The coordinator's charges, with client-level privacy."""
 
@@ -536,14 +533,9 @@ def run_job(scenario, folder: Path) -> Record:
             cluster.coordinator.record.cohorts[version] = [list(part.cohort.by_index) for part in masked.parts]
         return close(aggregator, version, state, sync, masked)
 
-    def take_late(feature, worker, event, arrived, take=LateUpdates.take):
-        cluster.coordinator.record.late.add((worker.index, event.round))
-        take(feature, worker, event, arrived)
-
     with ExitStack() as stack:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "close", close_round))
-        stack.enter_context(patch.object(LateUpdates, "take", take_late))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
         stack.enter_context(patch("fedcore.coordinator.object_storage.bucket.open_store", return_value=MemoryStore()))
         stack.enter_context(patch("fedcore.sites.gate.gate.read_approved_files", return_value=ApprovedFiles()))  # the whole repository

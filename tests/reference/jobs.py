@@ -45,7 +45,6 @@ OPTIONS = {
     "quorum.minWorkers": [2],
     "quorum.graceSeconds": [0, 10],
     "quorum.workersPerRound": [2, 3],
-    "quorum.lateRounds": [1],
     "workload.policy": ["fixed", "aimd", "deadline"],
     "workload.epochs": [0.5, 2.0],
     "workload.minEpochs": [0.4],
@@ -135,7 +134,6 @@ _CHANCES = {
     "transport.download": 0.4,
     "transport.exactBytes": 0.6,
     "quorum.percent": 0.7,
-    "quorum.lateRounds": 0.4,
     "aggregation.parameters": 0.5,
     "aggregation.maxShare": 0.35,
     "aggregation.clipNorm": 0.35,
@@ -312,9 +310,9 @@ def draw(seed):
         requests = spec["workers.replicas"] * (3 + job.rounds * (5 if job.secure else 1))
         for kind in (faults.lost_requests, faults.lost_replies, faults.worker_crashes, faults.coordinator_crashes):
             kind.update(generator.randrange(requests) for _ in range(generator.choice([0, 0, 1, 2])))
-        for _ in range(generator.choice([0, 1, 2]) + 2 * spec.get("quorum.lateRounds", 0)):
+        for _ in range(generator.choice([0, 1, 2])):
             faults.slow[generator.randrange(job.clients), generator.randint(1, job.rounds)] = generator.choice([2.0, 3.0, 12.0])
-    if generator.random() < (0.5 if "quorum.lateRounds" in spec else 0.05):  # a client that is always slow
+    if generator.random() < 0.1:  # a client that is always slow
         index = generator.randrange(job.clients)
         faults.slow |= {(index, number): 2.2 for number in range(1, job.rounds + 1)}
     if generator.random() < 0.15:

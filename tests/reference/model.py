@@ -74,8 +74,6 @@ class Job:
 class Timing:
     on_time: dict[int, set[int]]
     """By round: the clients whose updates arrived while it was open."""
-    late: dict[int, set[int]]
-    """By round: those whose updates arrived during the next round (``quorum.lateRounds``)."""
     epochs: dict[tuple[int, int], float]
     """By client and round."""
     answered: dict[int, set[int]]
@@ -102,7 +100,6 @@ class Secrets:
 class Update:
     client: int
     round: int
-    base: dict
     weights: dict
     samples: int
     loss: dict
@@ -387,7 +384,7 @@ class Client:
         weights = {name: rounded(result.weights[name], base[name]) for name in base}
         given = {} if job.private else {"loss": result.loss, **result.metrics}
         loss = {name: Measure(result.samples, value) for name, value in given.items() if value is not None and math.isfinite(value)}
-        return Update(self.index, round_number, base, weights, self.samples if job.private else result.samples, loss, self.context.state)
+        return Update(self.index, round_number, weights, self.samples if job.private else result.samples, loss, self.context.state)
 
     def upload(self, base, trained, round_number, epochs):
         """Train, clip and encode. Return the update as the coordinator sees it, or None if it is rejected."""
@@ -546,7 +543,7 @@ def run(job, create_task, timing, start_file, secrets):
     clients = {index: client for index, client in clients.items() if not is_out_of_proportion(job, client, everyone)}
     model, trained = initial_model(job, clients[min(clients)].task, start_file)
     evaluators = [Client(job, job.clients + number, create_task) for number in range(job.evaluators)]
-    result, optimizer_state, late = Result([model], clients=clients), {}, []
+    result, optimizer_state = Result([model], clients=clients), {}
 
     def evaluate(round_number, indexes, *, is_final=False):
         groups = secure_groups(job, round_number + 1, indexes)
@@ -572,9 +569,7 @@ def run(job, create_task, timing, start_file, secrets):
         sampled = public = {index for index in order[: job.per_round] if index in clients}
         if is_secret := job.client_private and job.simulated:
             sampled = poisson_sample(job, number, secrets[number].sampling_key) & clients.keys()
-        for update in late:
-            clients[update.client].commit(update)
-        epochs = {index: timing.epochs.get((index, number), job.epochs) for index in sampled | on_time | timing.late[number]}
+        epochs = {index: timing.epochs.get((index, number), job.epochs) for index in sampled | on_time}
         results = {index: clients[index].upload(model, trained, number, epochs[index]) for index in sorted(epochs) if index in clients}
         valid = {index: update for index, update in results.items() if update is not None}
         updates = [update for index, update in valid.items() if index in on_time]
@@ -595,12 +590,7 @@ def run(job, create_task, timing, start_file, secrets):
         )
 
         cap = math.inf if job.max_share is None else weight_cap([clients[index].samples for index in sampled], job.max_share)
-        weights = [min(update.samples, cap) for update in updates] + [max(update.samples // 2, 1) for update in late]
-        for update in late:  # its delta is applied to the current model (Nguyen et al., 2022, arXiv:2106.06639)
-            update.weights |= {
-                name: rounded(model[name] + (wide(update.weights[name]) - update.base[name]), model[name]) for name in trained
-            }
-        updates += late
+        weights = [min(update.samples, cap) for update in updates]
         if job.clip_norm is not None and not job.secure:  # again: quantization and rounding can lengthen a delta
             for update in updates:
                 update.weights = clip(update.weights, model, trained, job.clip_norm)
@@ -617,7 +607,6 @@ def run(job, create_task, timing, start_file, secrets):
         model, _ = transmit(new, model, trained, job.download, {})
         result.models.append(model)
         job.visits = job.visits + np.array([sum(counted), len(counted)]) + result.rounds[number].samples  # the state of Drifting
-        late = [valid[index] for index in sorted(timing.late[number])]
 
     if job.secure and timing.stopping is not None:  # the aborted round has evaluated the final model, and there is no second sum
         evaluate(len(timing.on_time), timing.stopping)

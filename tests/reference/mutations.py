@@ -26,7 +26,6 @@ MUTATIONS = {
     ),
     "a restarted task draws another data split": ("client/task_runner.py", ", seeding:", ":"),
     "a start file loses the roles of the task": ("coordinator/startup.py", "    if task.roles:", "    if False:"),
-    "the summary omits a worker whose late update counted": ("reporting/run_state.py", "if event.counts_in is not None:", "if False:"),
     "a simulation process evaluates only if its first client does": (
         "simulation/runner.py",
         "first.tasks | {TaskKind.EVALUATE}",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.summary import End, describe_caveats, summarize
 from support.events import make_event
@@ -73,28 +71,18 @@ def test_the_events_own_end_wins_over_the_supervisors(two_rounds):
     assert summarize(two_rounds, run_dir=Path("/runs/a"), end=end)["reason"] == "Completed"
 
 
-@pytest.mark.parametrize(
-    ("counts_in", "outcome", "resume", "left_out"),
-    [
-        pytest.param(2, "quorum", 0, [], id="counted"),
-        pytest.param(None, "quorum", 0, ["worker-1"], id="discarded"),
-        pytest.param(2, "aborted", 0, ["worker-1"], id="round aborted"),
-        pytest.param(2, "quorum", 1, ["worker-1"], id="lost in a restart"),
-    ],
-)
-def test_a_late_update_is_in_the_model_if_it_counted(counts_in, outcome, resume, left_out):
+def test_a_worker_whose_only_update_was_late_is_left_out():
     events = [
         make_event("run_started", job="j", run_id="r", rounds=2, workers=2, required=1),
         make_event("round_opened", round=1, required=1),
         make_event("update", round=1, worker="worker-0"),
         make_event("round_closed", round=1, outcome="quorum"),
         make_event("round_opened", round=2, required=1),
-        make_event("update", round=1, worker="worker-1", result="stale", counts_in=counts_in),
-        *([make_event("round_opened", round=2, required=1, resume=resume)] if resume else []),
-        make_event("update", round=2, worker="worker-0", resume=resume),
-        make_event("round_closed", round=2, outcome=outcome, resume=resume),
+        make_event("update", round=1, worker="worker-1", result="stale"),
+        make_event("update", round=2, worker="worker-0"),
+        make_event("round_closed", round=2, outcome="quorum"),
     ]
-    assert summarize(events, run_dir=Path("/runs/a"))["workers_left_out"] == left_out
+    assert summarize(events, run_dir=Path("/runs/a"))["workers_left_out"] == ["worker-1"]
 
 
 def test_workers_without_an_update_are_named():

@@ -66,7 +66,6 @@ def test_options_that_work_together(parts):
         ({**COUNTS, "privacy": {"epsilon": 1.0}}, "privacy cannot be used with strategy.methods other than train"),
         ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
         ({**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}}, "publishes only the noisy mean"),
-        ({**CLIENT_LEVEL, "quorum": {"lateRounds": 1}}, "gives all clients the same weight"),
         ({**CLIENT_LEVEL, "quorum": {"workersPerRound": 3}}, "needs a secret sample"),
     ],
 )

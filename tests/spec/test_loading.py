@@ -327,7 +327,7 @@ def test_data_parsed_elsewhere_has_the_same_checks_without_lines():
     assert sorted(map(str, caught.value.problems)) == [
         'the API server: spec.quorum.graceSeconds: "5" is text; allowed: a whole number from 0 to 3600, without quotes',
         'the API server: spec.quorum.percnt: unknown field, did you mean "percent"? allowed: percent, minWorkers, graceSeconds, '
-        "roundTimeoutSeconds, lossGracePeriodSeconds, workersPerRound, lateRounds",
+        "roundTimeoutSeconds, lossGracePeriodSeconds, workersPerRound",
     ]
 
 

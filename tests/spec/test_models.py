@@ -67,7 +67,6 @@ def test_every_default_is_the_documented_one():
             "roundTimeoutSeconds": 600,
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
-            "lateRounds": 0,
         },
         "aggregation": {
             "algorithm": "fedavg",
@@ -480,7 +479,7 @@ def test_three_sites_have_masks_unless_the_job_says_off():
         ("012", {"aggregation.algorithm": "trimmedmean"}, "cannot be used with secure aggregation"),
         ("012", {"quorum.workersPerRound": 4}, "a round may sample only 1"),
         ("012", {"quorum.workersPerRound": 7}, "use at most 4"),
-        ("012", {"quorum.lateRounds": 1}, "cannot be used with secure aggregation"),
+        ("012", {"transport.upload": "int8"}, "cannot be used with secure aggregation"),
         ("012", {"transport.upload": "weights"}, "cannot be used with secure aggregation"),
     ],
 )

@@ -40,11 +40,9 @@ class Update:
     weights : ModelBytes
         The trained model. A transform may change it in place.
     base : ModelBytes
-        The global model of the round in which the update counts. Read only.
+        The global model that it was trained from. Read only.
     samples : int
         Weight of the update in the mean.
-    trained_from : ModelBytes or None
-        For a late update: the earlier global model that it was trained from.
     max_samples : int or None
         The round's cap on ``samples``, if it has one.
     state : dict of ndarray
@@ -55,7 +53,6 @@ class Update:
     weights: ModelBytes
     base: ModelBytes
     samples: int
-    trained_from: ModelBytes | None = None
     max_samples: int | None = None
     state: dict[str, NDArray[Any]] = field(default_factory=dict)
 

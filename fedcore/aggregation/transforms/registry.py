@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.aggregation.transforms.clipping import Clipping
-from fedcore.aggregation.transforms.staleness import Staleness
 from fedcore.aggregation.transforms.weight_cap import WeightCap
 
 if TYPE_CHECKING:
@@ -13,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.transforms.transform import Transform
 
-TRANSFORMS: dict[str, type[Transform]] = {kind.option.path: kind for kind in (Staleness, Clipping, WeightCap)}
+TRANSFORMS: dict[str, type[Transform]] = {kind.option.path: kind for kind in (Clipping, WeightCap)}
 """All transforms by the path of their field, in the order in which they are applied."""
 
 

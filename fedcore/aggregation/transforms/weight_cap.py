@@ -19,7 +19,7 @@ SAMPLES_NEEDED = "aggregation.maxShare needs the number of samples before traini
 class WeightCap(Transform):
     """Down-weights a client that has more samples than the round's cap."""
 
-    option = Option("aggregation.maxShare", needs={Capability.SAMPLE_WEIGHTS}, needs_for_now={Capability.EACH_UPDATE, Capability.ONE_ROUND})
+    option = Option("aggregation.maxShare", needs={Capability.SAMPLE_WEIGHTS}, needs_for_now={Capability.EACH_UPDATE})
 
     def on_server(self, update: Update) -> bool:
         """Limit the update's samples; its weights do not change."""

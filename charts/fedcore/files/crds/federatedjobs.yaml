@@ -490,7 +490,6 @@ spec:
                 default:
                   minWorkers: 1
                   roundTimeoutSeconds: 600
-                  lateRounds: 0
                 properties:
                   percent:
                     description: 'Percentage of the selected workers whose updates a round needs, rounded up. If unset, 75. With secure aggregation, the default is
@@ -531,12 +530,6 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 1000
-                  lateRounds:
-                    description: If 1, a slow worker keeps training when its round closes, and its delta counts in the next round at half weight.
-                    type: integer
-                    minimum: 0
-                    maximum: 1
-                    default: 0
                 x-kubernetes-validations:
                 - message: graceSeconds must not be greater than roundTimeoutSeconds
                   rule: '!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds'
@@ -1015,8 +1008,6 @@ spec:
               rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'transport.upload int8 cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'quorum.lateRounds cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'aggregation.maxShare cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.aggregation.maxShare) && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'privacy.unit client cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
@@ -1025,8 +1016,6 @@ spec:
               rule: '!((has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) && has(self.simulation))'
             - message: 'aggregation.algorithm trimmedmean cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && has(self.simulation))'
-            - message: 'quorum.lateRounds cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.simulation))'
             - message: 'aggregation.compareUpdates cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
               rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.simulation))'
             - message: 'quorum.workersPerRound cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; use simulation.clientsPerRound'
@@ -1035,20 +1024,12 @@ spec:
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
             - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.simulation))'
-            - message: 'quorum.lateRounds cannot be used with aggregation.algorithm trimmedmean: it needs a mean that is weighted by samples, but the trimmed mean counts each update once; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'aggregation.maxShare cannot be used with aggregation.algorithm trimmedmean: it needs a mean that is weighted by samples, but the trimmed mean counts each update once; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is already a server optimizer; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi''])'
-            - message: 'aggregation.maxShare cannot be used with quorum.lateRounds: it currently needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.quorum.lateRounds) && self.quorum.lateRounds != 0)'
-            - message: 'aggregation.compareUpdates cannot be used with quorum.lateRounds: it needs all updates to come from the same round, but a late update counts in the next round; remove one of the two'
-              rule: '!(has(self.aggregation.compareUpdates) && self.aggregation.compareUpdates != false && has(self.quorum.lateRounds) && self.quorum.lateRounds != 0)'
-            - message: 'quorum.lateRounds cannot be used with privacy.unit client: it needs a mean that is weighted by samples, but client-level privacy gives all clients the same weight; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.maxShare cannot be used with privacy.unit client: it needs a mean that is weighted by samples, but client-level privacy gives all clients the same weight; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
@@ -1065,8 +1046,6 @@ spec:
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && (has(self.task.analysis) || has(self.strategy)))'
-            - message: 'quorum.lateRounds cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.maxShare cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
               rule: '!(has(self.aggregation.maxShare) && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
@@ -1077,8 +1056,6 @@ spec:
               rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.upload int8 cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'quorum.lateRounds cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.quorum.lateRounds) && self.quorum.lateRounds != 0 && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.aggregation.clipNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.download cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'

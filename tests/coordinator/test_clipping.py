@@ -1,4 +1,4 @@
-"""Updates that a real coordinator changes before they count: late ones, and long ones."""
+"""A real coordinator clips an update that is too long."""
 
 import numpy as np
 import pytest
@@ -40,27 +40,6 @@ def job(request, tmp_path):
             return weights["w"][0]
 
     return Job()
-
-
-def test_a_late_update_counts_once_as_its_difference_at_half_weight(job):
-    fast, slow = job.begin(quorum={"percent": 50, "graceSeconds": 0, "lateRounds": 1})
-    first = slow.task()
-    job.deliver(fast, fast.task(), 8)
-    second = fast.task()
-    assert not slow.rpc.fedcore.heartbeat(slow.session, 1, 0.5, 0.0)["superseded"]
-    job.deliver(slow, first, 4)
-    assert slow.submit(1, first["base"]["id"], "again")["result"] == "duplicate"
-    assert slow.task()["round"] == 2, "it is no quorum"
-    job.deliver(fast, second, 9)
-    third = fast.task()
-    assert job.version(2) == (100 * 9 + 50 * (8 + 4)) / 150
-    assert [event["counts_in"] for event in job.coordinator.events("update") if event["result"] == "stale"] == [2]
-
-    job.deliver(fast, third, 11)
-    assert slow.rpc.fedcore.heartbeat(slow.session, 2, 0.5, 0.0)["superseded"], "two rounds are too late"
-    assert slow.submit(2, second["base"]["id"], "any")["result"] == "stale"
-    assert fast.task()["round"] == 4
-    assert job.version(3) == 11
 
 
 def test_an_update_that_its_worker_has_not_clipped_is_clipped(job):
