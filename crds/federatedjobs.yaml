@@ -455,7 +455,7 @@ spec:
 
                       which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all
 
-                      others together, unless ``aggregation.maxShare`` is set or the mean is not weighted by samples.'
+                      others together, unless the mean is not weighted by samples.'
                     type: integer
                     minimum: 1
                     maximum: 536870912
@@ -654,17 +654,6 @@ spec:
                     additionalProperties:
                       type: string
                       maxLength: 256
-                  maxShare:
-                    description: 'Maximum fraction of the total weight for one worker, based on the samples registered when a round opens. A worker above the limit
-
-                      is down-weighted. If there are too few workers to meet the limit, all get equal weight.
-
-                      Not available with secure aggregation.'
-                    type: number
-                    minimum: 0
-                    exclusiveMinimum: true
-                    maximum: 1
-                    exclusiveMaximum: true
                   maxNorm:
                     description: 'Maximum L2 norm of an update''s delta from the global model, over all trained tensors. A larger update is rejected with the reason
 
@@ -1008,8 +997,6 @@ spec:
               rule: '!(has(self.transport.upload) && self.transport.upload in [''bfloat16''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'transport.upload int8 cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.transport.upload) && self.transport.upload in [''int8''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'aggregation.maxShare cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
-              rule: '!(has(self.aggregation.maxShare) && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'privacy.unit client cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'secure aggregation cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; change it, or set security.secureAggregation.mode to "off"'
@@ -1024,14 +1011,10 @@ spec:
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
             - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.simulation))'
-            - message: 'aggregation.maxShare cannot be used with aggregation.algorithm trimmedmean: it needs a mean that is weighted by samples, but the trimmed mean counts each update once; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is already a server optimizer; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi''])'
-            - message: 'aggregation.maxShare cannot be used with privacy.unit client: it needs a mean that is weighted by samples, but client-level privacy gives all clients the same weight; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.compareUpdates cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
@@ -1046,8 +1029,6 @@ spec:
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && (has(self.task.analysis) || has(self.strategy)))'
-            - message: 'aggregation.maxShare cannot be used with strategy: it needs a mean that is weighted by samples, but a strategy relies on the true weights; remove one of the two'
-              rule: '!(has(self.aggregation.maxShare) && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'

@@ -3,7 +3,7 @@
 The mean is bit-identical regardless of arrival order, because ``samples * value`` is summed exactly and rounded only after the
 division. The code is pure: it reads files through callables, and the caller provides the threads.
 
-`tensors` reads and validates safetensors files, `codecs` compresses updates, and `transforms` clips and weights them.
+`tensors` reads and validates safetensors files, `codecs` compresses updates, and `clipping` limits their norm.
 
 Read `algorithms` first, the interface that the coordinator uses, and then `exact_mean`. It computes in these units:
 

@@ -30,8 +30,6 @@ class Abilities:
     tasks: frozenset[TaskKind] = frozenset({TaskKind.INIT, TaskKind.TRAIN})
     fingerprint: str = ""
     private: bool = False
-    client_samples: str = ""
-    """See `fedcore.protocol.messages.Hello.client_samples`."""
     samples_unknown: bool = False
     """See `fedcore.protocol.messages.Hello.samples_unknown`."""
     eval_samples_unknown: bool = False

@@ -1,4 +1,4 @@
-"""One client's steps in a round: restore its state, train, transform and encode the update, and save the new state.
+"""One client's steps in a round: restore its state, train, clip and encode the update, and save the new state.
 
 A worker runs one `Client`, and a simulation process runs many. Since both share this code, a job gives the same result however
 it is run.
@@ -6,24 +6,24 @@ it is run.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
 from fedcore._util.files.scratch import scratch_copy
+from fedcore._util.process.log import log_event
+from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
 from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
-from fedcore.aggregation.transforms.clipping import Clipping
-from fedcore.aggregation.transforms.registry import make_transforms
-from fedcore.aggregation.transforms.transform import Transform
 from fedcore.client.state import StateStore, read_array
 from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
     from pathlib import Path
 
     from fedcore.aggregation.codecs.codec import Codec
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Task, Weights
 
 _TASK, _UPLOAD = "task/", "upload/"
-"""Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of the transforms and the codec."""
+"""Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of the codec."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,32 +55,31 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """The transforms and the codec that a trained model passes through before it is uploaded.
+    """How a trained model is clipped and encoded before it is uploaded.
 
     Attributes
     ----------
-    transforms : sequence of Transform
+    clip_norm : float or None
+        Maximum L2 norm of the update's delta.
     codec : Codec
     weight : callable (samples) -> int
         Returns the weight of an update, which is the sample count that the site reveals.
     """
 
-    transforms: Sequence[Transform] = ()
+    clip_norm: float | None = None
     codec: Codec = PLAIN
     weight: Callable[[int], int] = int
 
     @classmethod
     def of_job(cls, welcome: Welcome, own_clip_norm: float | None = None, weight: Callable[[int], int] = int) -> Self:
         """Return the pipeline of a job. The lower of the job's and the worker's own clip norm applies."""
-        values = dict(welcome.transforms)
-        if limits := [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]:
-            values[Clipping.option.path] = min(limits)
-        return cls(make_transforms(values), make_codec(welcome.compression), weight)
+        limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
+        return cls(min(limits, default=None), make_codec(welcome.compression), weight)
 
     @property
     def needs_base(self) -> bool:
         """Whether the pipeline needs the global model. The task overwrites it, so the client then keeps a copy."""
-        return self.codec is not PLAIN or any(type(one).on_client is not Transform.on_client for one in self.transforms)
+        return self.codec is not PLAIN or self.clip_norm is not None
 
 
 class Client:
@@ -91,7 +90,7 @@ class Client:
     runner : TaskRunner
         Runs the user's task. The current content of its ``context.state`` is taken as the initial state.
     pipeline : Pipeline
-        Transforms and encodes its results.
+        Clips and encodes its results.
     state_dir : Path
         Directory for the snapshots of the state. It persists across restarts.
     """
@@ -136,12 +135,11 @@ class Client:
         if activity.superseded.is_set():
             return None
         codec = self._pipeline.codec
-        update = Update(ModelBytes(file.layout, file.body), base, report.samples, state=carried)
-        for transform in self._pipeline.transforms:
-            transform.on_client(update)
-        if update.samples != report.samples:
-            report = report.model_copy(update={"samples": update.samples})
-        update.samples = self._pipeline.weight(update.samples)
+        update = Update(ModelBytes(file.layout, file.body), base, self._pipeline.weight(report.samples), state=carried)
+        if (limit := self._pipeline.clip_norm) is not None:
+            norm = clip_update(update.weights, update.base, limit)
+            if limit < norm < math.inf:
+                log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
         body = codec.encode(update)
         if isinstance(body, Rejected):
             return Contribution(report.model_copy(update={"rejection": body.reason, "detail": body.detail[:MAX_REASON_CHARS]}))

@@ -17,19 +17,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
+from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.codecs.partial_sums import PartialSums
 from fedcore.aggregation.codecs.quantization import StepRounder
 from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
+from fedcore.aggregation.similarity import Comparison, compare_updates
 from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile, UpdateFile, memory_reader
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
-from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Checked, assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.aggregation.transforms.similarity import Comparison, compare_updates
-from fedcore.aggregation.transforms.transform import apply_on_server
 from fedcore.coordinator.storage.checkpoints import wait_all
 from fedcore.privacy.secure_aggregation.encoding import SecureCodec
 from fedcore.privacy.secure_aggregation.mean import MaskedMean
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.aggregation.tensors.validation import ReadAt
-    from fedcore.aggregation.transforms.transform import Transform
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
@@ -80,11 +79,10 @@ class WrittenVersion:
 
 @dataclass(frozen=True, slots=True)
 class _Accepted:
-    """An accepted update, with the transforms to apply before it is added."""
+    """An accepted update."""
 
     upload: Upload
     file: UpdateFile
-    transforms: Sequence[Transform]
 
 
 class Aggregator:
@@ -120,6 +118,7 @@ class Aggregator:
         self._takes_requests = spec.strategy is not None
         self._keeps_updates = False
         self._parameters = spec.aggregation.parameters
+        self._clip_norm = spec.aggregation.clip_norm
         self._compares = spec.aggregation.compare_updates
         self._versions = versions
         self._release = release
@@ -177,19 +176,10 @@ class Aggregator:
             return _MAX_CONCAT_BYTES, "the reduction concat"
         return self.base.layout.file_bytes, "the global model"
 
-    def merge(
-        self,
-        upload: Upload,
-        worker: str,
-        samples: int,
-        index: int,
-        *,
-        transforms: Sequence[Transform] = (),
-    ) -> None:
-        """Queue an update to be transformed and added. If that fails, later updates are not added, and `close` raises the error."""
+    def merge(self, upload: Upload, worker: str, samples: int, index: int) -> None:
+        """Queue an update to be clipped and added. If that fails, later updates are not added, and `close` raises the error."""
         file = self._codec.stored_as(upload.checked, upload.file.readinto_at, worker, samples, index, memory=upload.file.memory)
-        accepted = _Accepted(upload, file, () if self._codec.additive else transforms)
-        self._waiting.append(accepted)
+        self._waiting.append(_Accepted(upload, file))
         if self._budget is not None:
             self._budget.add(upload.checked)
         small = upload.size_bytes * len(self._waiting) < _WORTH_A_THREAD_BYTES
@@ -246,24 +236,24 @@ class Aggregator:
 
     def _add(self, batch: Sequence[_Accepted]) -> list[_Accepted]:
         assert self._aggregation is not None
-        added = [replace(accepted, file=self._transform(accepted)) for accepted in batch]
+        added = [replace(accepted, file=self._clip(accepted)) for accepted in batch]
         if not self.any_length:
             self._aggregation.add(*(accepted.file for accepted in added))
         return added
 
-    def _transform(self, accepted: _Accepted) -> UpdateFile:
-        """Apply the server's side of the transforms to an update, in its file."""
-        upload, file = accepted.upload, accepted.file
-        if not accepted.transforms:
+    def _clip(self, accepted: _Accepted) -> UpdateFile:
+        """Clip an update in its file if it is still above the limit, since the coordinator cannot rely on the worker."""
+        file = accepted.file
+        if self._clip_norm is None or self._codec.additive:  # a masked update or a sum of updates cannot be clipped
             return file
         assert self._stored is not None
-        body = upload.file.map()
-        update = Update(ModelBytes(file.checked.layout, body), _map(self._stored), file.samples)
-        if not apply_on_server(accepted.transforms, update):
-            return replace(file, samples=update.samples)
+        body = accepted.upload.file.map()
+        norm = clip_update(ModelBytes(file.checked.layout, body), _map(self._stored), self._clip_norm)
+        if norm <= self._clip_norm:
+            return file
         checked = check_file(file.readinto_at, body.nbytes, any_values=True)  # exact sums need the exponents of the new values
         assert isinstance(checked, Checked)
-        return replace(file, checked=checked, samples=update.samples)
+        return replace(file, checked=checked)
 
     def close(
         self, version: int, state: Mapping[str, Any], sync: Callable[[], None], masked: SecureSum | None = None
@@ -305,7 +295,7 @@ class Aggregator:
             await self._merging
 
         def write() -> WrittenVersion:
-            return self._write(version, state, [self._transform(one) for one in last], sync, masked)
+            return self._write(version, state, [self._clip(one) for one in last], sync, masked)
 
         written = await asyncio.get_running_loop().run_in_executor(self._thread, write)
         for accepted in (*self._kept, *last):

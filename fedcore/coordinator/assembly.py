@@ -10,7 +10,6 @@ from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
-from fedcore.engine.features.share_limit import ShareLimit
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
@@ -85,9 +84,7 @@ def build_engine(
         features.append(SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator))
     else:
         features += [SampleLimits(state), ClientStates(state)]
-        if spec.aggregation.max_share is not None:
-            features.append(ShareLimit(state, spec.aggregation.max_share))
-        elif weights_by_samples(spec):
+        if weights_by_samples(spec):
             features.append(SampleRatio(state))
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))

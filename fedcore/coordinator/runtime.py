@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
-from fedcore.aggregation.transforms.registry import make_transforms
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.aggregation.exact_mean import Mean
-    from fedcore.aggregation.transforms.transform import Transform
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
     from fedcore.coordinator.result import ResultWriter
@@ -128,7 +126,6 @@ class Runtime:
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
         self._trips: dict[str, tuple[float, int]] = {}
-        self._transforms = engine.spec, engine.spec.transforms
         self._initial: Upload | None = None
         self._broken = False
         self._end_recorded = False
@@ -241,7 +238,7 @@ class Runtime:
             case msg.Merge(upload_id, worker, samples, index):
                 upload = self.uploads.by_id(upload_id)
                 assert upload is not None
-                self.aggregator.merge(upload, worker, samples, index, transforms=self._make_transforms())
+                self.aggregator.merge(upload, worker, samples, index)
             case msg.HoldSum(state):
                 self._background(self._hold({**state, "code": self._code}))
             case msg.ResumeSum(updates):
@@ -264,11 +261,6 @@ class Runtime:
                 self.write_result(effect)
             case msg.Shutdown():
                 self._finish()
-
-    def _make_transforms(self) -> list[Transform]:
-        if (spec := self.engine.spec) is not self._transforms[0]:
-            self._transforms = spec, spec.transforms
-        return make_transforms(self._transforms[1])
 
     async def confirm_end(self) -> bool:
         """Return whether the job has ended. If so, wait until a crash cannot undo that."""

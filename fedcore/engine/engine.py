@@ -171,7 +171,7 @@ class Engine:
             self._begin_final(TaskKind.EVALUATE, now)
         elif self.state.is_request_outdated:
             pass  # `_begin_next` replaces it
-        elif self.version is not None and not dispatcher.protocol.resume(now) and all(one.can_reopen() for one in dispatcher.features):
+        elif self.version is not None and not dispatcher.protocol.resume(now):
             self._open_round(now)
         return dispatcher.run(self._advance, now)
 

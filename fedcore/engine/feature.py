@@ -68,9 +68,8 @@ class Feature:
     def on_progress(self, current: Round, now: float) -> None:
         """Observe the open round after a participant has reported its progress in a heartbeat."""
 
-    def on_accept(self, report: UpdateReport, weight: int) -> int:
-        """Return the aggregation weight of an update that the open round has accepted. ``weight`` starts as its number of samples."""
-        return weight
+    def on_accept(self, report: UpdateReport) -> None:
+        """Observe an update that the open round has accepted."""
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Return an end request if the open round should be abandoned, else None.
@@ -129,10 +128,6 @@ class Feature:
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore this feature from the entries that `save` returned."""
-
-    def can_reopen(self) -> bool:
-        """Return whether a restarted coordinator may open the next round before any worker has registered again."""
-        return True
 
 
 def refuse(reason: str) -> Fault:

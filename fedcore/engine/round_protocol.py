@@ -48,8 +48,8 @@ class RoundProtocol(Feature, ABC):
         """Return why a report violates the protocol, or an empty string."""
 
     @abstractmethod
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, weight: int, arrived: float) -> None:
-        """Accept a valid answer for the open round, with its aggregation weight and time of arrival."""
+    def accept(self, worker: Worker, event: msg.SubmitUpdate, arrived: float) -> None:
+        """Accept a valid answer for the open round, with its time of arrival."""
 
     @abstractmethod
     def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate | None:
@@ -133,9 +133,9 @@ class PlainRounds(RoundProtocol):
         """Refuse the messages of other protocols."""
         return "" if report.sum is None else "it is for secure aggregation, which this job does not use"
 
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, weight: int, arrived: float) -> None:
+    def accept(self, worker: Worker, event: msg.SubmitUpdate, arrived: float) -> None:
         """Add the update."""
-        self.state.emit(msg.Merge(event.report.upload, worker.name, weight, worker.index))
+        self.state.emit(msg.Merge(event.report.upload, worker.name, event.report.samples, worker.index))
         self.state.record_update(worker, event.round, Result.ACCEPTED, arrived, size_bytes=event.size_bytes, report=event.report)
 
     def conclude(self, current: Round, outcome: Outcome, now: float) -> Aggregate:

@@ -189,7 +189,7 @@ class TrainingRounds:
 
     def accept(self, worker: Worker, event: msg.SubmitUpdate, now: float) -> None:
         """Add a valid update to its round. `judge` must have accepted it."""
-        report, weight = event.report, event.report.samples
+        report = event.report
         arrived = now if event.received_at is None else event.received_at
         if self._state.stage is Stage.OPEN:  # in an exchange, the round has already counted the worker
             current, participant = self._round, self._participant(worker, now)
@@ -200,8 +200,8 @@ class TrainingRounds:
                 pace, trip = self.paces.get(worker.index, wl.Pace()), max(arrived - participant.sent_at, 0.0)
                 self.paces[worker.index] = wl.measured(pace, trip_seconds=trip, train_seconds=report.seconds, epochs=participant.epochs)
             for feature in self._features:
-                weight = feature.on_accept(report, weight)
-        self._protocol.accept(worker, event, weight, arrived)
+                feature.on_accept(report)
+        self._protocol.accept(worker, event, arrived)
 
     def decline(self, worker: Worker, reason: str) -> None:
         """Let a worker skip the open round."""

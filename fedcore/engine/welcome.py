@@ -38,7 +38,6 @@ def make_welcome(spec: Spec, run_id: str, worker: Worker | None = None, *, evalu
     training = {
         "clip_norm": spec.aggregation.clip_norm,
         "compression": spec.compression,
-        "transforms": spec.transforms,
         "encoding": spec.encoding,
         "masking": spec.masking,
         "privacy": spec.privacy_plan,

@@ -1,6 +1,6 @@
 """The options that rule out other options, and how to find two that conflict.
 
-Algorithms, codecs and transforms declare their own `Option`; all others are declared here. Both sides use these declarations: the job's
+Algorithms and codecs declare their own `Option`; all others are declared here. Both sides use these declarations: the job's
 validation (`fedcore.spec.compatibility`), and each worker, which does not trust the coordinator to have validated anything.
 """
 
@@ -30,6 +30,7 @@ OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm ot
 SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION, Capability.PLAIN_AGGREGATE})
 DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL})
 MAX_CHANGE = Option("transport.maxChange", needs={Capability.DELTA})
+CLIP_NORM = Option("aggregation.clipNorm", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 COMPARE_UPDATES = Option(
     "aggregation.compareUpdates",

@@ -176,8 +176,6 @@ class Hello(Message):
     """Hash of the parts of the model that are never sent but must be the same on all workers, such as a frozen backbone under trained
     adapters. If it is empty, it is not compared.
     """
-    client_samples: Annotated[str, StringConstraints(pattern=r"^([0-9]{1,9}(,[0-9]{1,9})*)?$")] = ""
-    """If `ClientSums.census` is set: the training samples of each simulated client of this worker, in order, such as ``30,0,12``."""
     private: bool = False
     """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that do not."""
     sum_format: int = 1
@@ -256,8 +254,6 @@ class ClientSums(Message):
     """``spec.aggregation.maxNorm``."""
     clients: str = ""
     """The clients of this worker, such as ``0-49``. A client stays with one worker throughout a run, and so does its state."""
-    census: bool = False
-    """Whether the worker has to register with `Hello.client_samples`."""
     max_samples: int | None = None
     """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation samples."""
     clip: float | None = Field(None, gt=0)
@@ -290,8 +286,6 @@ class Welcome(Message):
     """If set, the worker clips its delta to this L2 norm."""
     compression: str | None = None
     """Set if updates may be smaller than complete weights (docs/reference/protocol.md)."""
-    transforms: Annotated[dict[str, Any], BeforeValidator(accept_empty_array)] = Field(default_factory=dict)
-    """The job's settings for transforms, by the path of their field (`fedcore.aggregation.transforms`)."""
     steps: bool | None = None
     """True if the worker should keep each global model to download deltas; see `Base.step`."""
     encoding: FixedPointEncoding | None = None
@@ -450,8 +444,6 @@ class TaskOrder(Message):
     """
     has_state: bool | None = None
     """True if the worker has stored a client state with its update of the round ``counted``; see `UpdateReport.has_state`."""
-    max_samples: int | None = Field(None, ge=1)
-    """For train: the maximum weight of one client's update in this round, if ``aggregation.maxShare`` sets one."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False

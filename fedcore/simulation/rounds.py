@@ -6,8 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count
-from fedcore.aggregation.transforms.weight_cap import sample_limit
-from fedcore.engine.feature import Feature, refuse
+from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest, rounded
 from fedcore.privacy.rounds import out_of_budget
 from fedcore.protocol.events import ClientsUnbatched, RoundProgressed
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.engine.membership import Worker
-    from fedcore.engine.messages import Fault
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.privacy.client_level.curator import Curator
@@ -34,40 +32,25 @@ _PROGRESS_SECONDS = 5.0
 class SimulatedRounds(Feature):
     """Samples the clients of each round, tells each process which are its own, and counts those that contributed.
 
-    ``workers.maxSamples`` and ``aggregation.maxShare`` apply to clients, so the processes enforce them.
+    ``workers.maxSamples`` applies to clients, so the processes enforce it.
     """
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
-        self._max_share = state.spec.aggregation.max_share
-        self._samples = [0] * state.spec.clients
-        """With ``maxShare``: the training samples of each client, or 0 if its process has not registered yet."""
         self._sampled: Sequence[int] = ()
-        self._cap: int | None = None
         self._counts: Counter[str] = Counter()
         self._progress_at = 0.0
         self._round = 0
         self._unbatched: list[str] = []
         """The reasons for not batching that have already been recorded as events."""
 
-    def check_worker(self, hello: Hello) -> Fault | None:
-        """Refuse a process that does not report its clients' sample counts, if ``maxShare`` needs them."""
-        given = hello.client_samples.count(",") + bool(hello.client_samples)
-        is_complete = hello.index is not None and given == len(assigned_clients(self.state.spec, hello.index))
-        if self._max_share is None or not hello.samples or is_complete:
-            return None
-        return refuse("aggregation.maxShare needs the index of the worker and the samples of each of its simulated clients")
-
-    def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
-        """Store the sample counts of a process's clients, and tell it which clients are its own."""
+    def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:  # noqa: ARG002 - the signature of the hook
+        """Tell a process which clients are its own."""
         spec = self.state.spec
         own = assigned_clients(spec, welcome.index)
-        if self._max_share is not None and hello.samples:
-            self._samples[own.start : own.stop] = map(int, hello.client_samples.split(","))
         sums = ClientSums(
             max_norm=spec.aggregation.max_norm,
             clients=format_indexes(own),
-            census=self._max_share is not None,
             max_samples=spec.workers.max_samples,
             clip=None if spec.client_privacy is None else spec.client_privacy.clip,
             batched=(spec.simulation is not None and spec.simulation.batched) or None,
@@ -75,20 +58,16 @@ class SimulatedRounds(Feature):
         return welcome.model_copy(update={"client_sums": sums})
 
     def on_open(self, current: Round, sampled: Sequence[Worker]) -> None:  # noqa: ARG002 - the signature of the hook
-        """Sample the round's clients, and compute the weight cap. Clients that are empty or exceed ``maxSamples`` do not affect it."""
+        """Sample the round's clients."""
         spec = self.state.spec
         self._sampled = sample_clients(spec, current.number) if self.state.needed is None else range(spec.clients)
         self._counts, self._progress_at, self._round = Counter(), current.opened_at, current.number
-        if self._max_share is not None:
-            limit = spec.workers.max_samples or MAX_SAMPLES
-            samples = (self._samples[client] for client in self._sampled)
-            self._cap = sample_limit((own for own in samples if 0 < own <= limit), self._max_share)
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Name the sampled clients of the process for training, and all of its clients for the final tasks."""
         own = assigned_clients(self.state.spec, worker.index)
         if order.kind is TaskKind.TRAIN:
-            return order.model_copy(update={"clients": format_indexes(among(self._sampled, own)), "max_samples": self._cap})
+            return order.model_copy(update={"clients": format_indexes(among(self._sampled, own))})
         return order.model_copy(update={"clients": format_indexes(own)}) if order.kind in {TaskKind.EVALUATE, TaskKind.FINISH} else order
 
     def sample_range(self, report: UpdateReport, allowed: range) -> range:  # noqa: ARG002 - the signature of the hook
@@ -101,14 +80,13 @@ class SimulatedRounds(Feature):
             self._progress_at = now
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
-    def on_accept(self, report: UpdateReport, weight: int) -> int:
+    def on_accept(self, report: UpdateReport) -> None:
         """Count the clients behind an update, and record each new reason why some could not be batched."""
         for reason in report.unbatched:
             if reason not in self._unbatched and len(self._unbatched) < MAX_UNBATCHED:
                 self._unbatched.append(reason)
                 self.state.record(ClientsUnbatched(round=self._round, reason=reason))
         self._counts.update(report.model_dump(include={"clients", "clients_empty", "clients_rejected", "clients_spent"}))
-        return weight
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Stop training if no client has contributed to the round, and at least one declined because its privacy budget is spent."""
@@ -134,23 +112,14 @@ class SimulatedRounds(Feature):
         return changed.model_copy(update={"workers": self.state.spec.workers})
 
     def save(self) -> dict[str, Any]:
-        """Save the number of processes, and the samples of the clients if the weight cap needs them."""
-        samples = "" if self._max_share is None else ",".join(map(str, self._samples))
-        return {"replicas": self.state.spec.workers.trainers, "client_samples": samples} | (
-            {"unbatched": [*self._unbatched]} if self._unbatched else {}
-        )
+        """Save the number of processes, and the reasons for not batching that have been recorded."""
+        return {"replicas": self.state.spec.workers.trainers, "unbatched": list(self._unbatched)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Restore the sample counts. If the number of processes has changed, so have their clients: forget which updates counted."""
+        """Restore the reasons. If the number of processes has changed, so have their clients: forget which updates counted."""
         if saved.get("replicas") != self.state.spec.workers.trainers:
             self.state.counted = {}
         self._unbatched = list(saved.get("unbatched", ()))
-        if saved.get("client_samples"):
-            self._samples = [int(own) for own in saved["client_samples"].split(",")]
-
-    def can_reopen(self) -> bool:
-        """Return whether the weight cap can be computed."""
-        return self._max_share is None or any(self._samples)
 
 
 class SecretlySampledRounds(SimulatedRounds):

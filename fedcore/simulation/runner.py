@@ -1,7 +1,7 @@
 """Train simulated clients one after another in one process (``spec.simulation``), and upload the exact sum of their updates.
 
 Each one is a `Client` with the index, seeds, data, state and privacy ledger that it would have as a worker. This process then treats each
-update as the coordinator would: it decodes, validates, transforms and adds it. The global model is therefore bit-identical to that of a job
+update as the coordinator would: it decodes, validates, clips and adds it. The global model is therefore bit-identical to that of a job
 with one worker per client.
 """
 
@@ -19,15 +19,14 @@ import psutil
 from fedcore._util.process.log import log_event
 from fedcore._util.process.memory import release_freed_memory
 from fedcore._util.text import count
+from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile, memory_reader
-from fedcore.aggregation.tensors.update import ModelBytes, Update
+from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Checked, Rejected, check_file
-from fedcore.aggregation.transforms.transform import apply_on_server
-from fedcore.aggregation.transforms.weight_cap import SAMPLES_NEEDED
 from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
@@ -103,10 +102,9 @@ class SimulatedClients:
         self._max_bytes = self._process.memory_info().rss + _KEPT_BYTES
         self._collect_at = self._max_bytes + _GARBAGE_BYTES
         first = next((client.abilities for _, client in self._each(self._own)), Abilities(samples=1))
-        census = [str(0 if client is None else client.abilities.samples) for client in map(self._client, self._own if sums.census else ())]
         tasks = first.tasks | {TaskKind.EVALUATE}  # any other client may have validation data
         tasks |= {TaskKind.FINISH} if welcome.baselines else set()  # even without any data, the first process trains the pooled model
-        self.abilities = replace(first, tasks=tasks, private=welcome.privacy is not None, client_samples=",".join(census))
+        self.abilities = replace(first, tasks=tasks, private=welcome.privacy is not None)
 
     def initialize(self, order: TaskOrder) -> Contribution:
         """Let the first client that has data create the initial weights."""
@@ -124,7 +122,7 @@ class SimulatedClients:
             order = order.model_copy(update={"evaluate": False})
         self._discard_uncounted(order)
         self._trained_round = order.round
-        sampled, partial = _parse(order.clients), _PartialSum(file, self._pipeline, self._sums, order.max_samples, self._workspace)
+        sampled, partial = _parse(order.clients), _PartialSum(file, self._pipeline, self._sums, self._workspace)
         reports: list[UpdateReport] = []
         epsilons: list[float] = []
         spent = 0
@@ -240,8 +238,6 @@ class SimulatedClients:
                 client = Client(runner, self._pipeline, folder)
                 if self._batching is not None:
                     self._batching.check(client)
-                if self._sums.census and client.abilities.samples_unknown:
-                    raise WorkerExitError(ExitStatus(ExitReason.INVALID, SAMPLES_NEEDED))
                 claimed = max(client.abilities.samples, client.abilities.eval_samples)
                 if self._sums.max_samples is not None and claimed > self._sums.max_samples:
                     log_event("client_refused", at="warning", client=index, samples=claimed, limit="spec.workers.maxSamples")
@@ -268,11 +264,12 @@ class SimulatedClients:
 class _PartialSum:
     """The exact sum of the updates that this worker's clients make in one round."""
 
-    def __init__(self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, cap: int | None, workspace: Workspace) -> None:
-        self._pipeline, self._sums, self._cap = pipeline, sums, cap
+    def __init__(self, base: WeightsFile, pipeline: Pipeline, sums: ClientSums, workspace: Workspace) -> None:
+        self._pipeline = pipeline
+        self._sums = sums
         self._accepted: list[UpdateFile] = []
-        # Adding a small model as one tensor is several times faster, but codecs, transforms and clipped sums see the tensors.
-        file, self._blocks = (base, {}) if pipeline.needs_base or pipeline.transforms or sums.clip else base.joined()
+        # Adding a small model as one tensor is several times faster, but codecs, clipping and clipped sums see the tensors.
+        file, self._blocks = (base, {}) if pipeline.needs_base or sums.clip else base.joined()
         self.file = file
         """The global model to train from."""
         checked = check_file(memory_reader(file.body), len(file.body), any_values=True)
@@ -301,12 +298,11 @@ class _PartialSum:
             if (refusal := self._budget.refusal(checked)) is not None:
                 return refusal
             self._budget.add(checked)
-        if self._pipeline.transforms:
-            update = Update(ModelBytes(checked.layout, body), ModelBytes(self.file.layout, self.file.body), samples, max_samples=self._cap)
-            if apply_on_server(self._pipeline.transforms, update):
+        if (limit := self._pipeline.clip_norm) is not None:  # again, because quantization can lengthen a delta
+            norm = clip_update(ModelBytes(checked.layout, body), ModelBytes(self.file.layout, self.file.body), limit)
+            if norm > limit:
                 checked = check_file(memory_reader(body), len(body), any_values=True)
                 assert isinstance(checked, Checked)
-            samples = update.samples
         self._accepted.append(UpdateFile(checked, memory_reader(body), f"client-{index}", samples, index, memory=body))
         return None
 

@@ -14,7 +14,6 @@ from pydantic.alias_generators import to_snake
 
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.aggregation.codecs.registry import CODEC_OPTIONS
-from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.protocol import conflicts
 from fedcore.protocol.capabilities import Capability, Option
 from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
@@ -42,7 +41,7 @@ JOB_OPTIONS = (
     conflicts.OTHER_ALGORITHM,
     conflicts.SERVER_OPTIMIZER,
     *CODEC_OPTIONS,
-    *(kind.option for kind in TRANSFORMS.values()),
+    conflicts.CLIP_NORM,
     conflicts.DOWNLOAD_COMPRESSION,
     conflicts.MAX_CHANGE,
     conflicts.MAX_NORM,

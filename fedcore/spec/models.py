@@ -25,7 +25,6 @@ from fedcore._util.files.strict_model import Model
 from fedcore._util.text import count as pluralize
 from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
 from fedcore.aggregation.codecs.registry import COMPRESSING
-from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.conflicts import find_conflict
 from fedcore.protocol.disclosure import DATASET_NAME
@@ -42,7 +41,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.strategy import StepOrder
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, AnalysisName
-from fedcore.spec.compatibility import SECURE_CEL, cel_rules, options_of, refused_requests, value_of
+from fedcore.spec.compatibility import SECURE_CEL, cel_rules, options_of, refused_requests
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
 from fedcore.spec.quorum import required, sample_size
@@ -451,7 +450,7 @@ class Workers(Model):
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker's weight in the mean,
     which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all
-    others together, unless ``aggregation.maxShare`` is set or the mean is not weighted by samples.
+    others together, unless the mean is not weighted by samples.
     """
     max_initial_bytes: int | None = Field(None, ge=1, le=2**40)
     """Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that
@@ -678,11 +677,6 @@ class Aggregation(Model):
     ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
     ``trimmedmean`` has ``trim``, the fraction dropped at each end (0.2), and ``group``, the number of updates that are averaged
     first (2).
-    """
-    max_share: float | None = Field(None, gt=0, lt=1)
-    """Maximum fraction of the total weight for one worker, based on the samples registered when a round opens. A worker above the limit
-    is down-weighted. If there are too few workers to meet the limit, all get equal weight.
-    Not available with secure aggregation.
     """
     max_norm: float | None = Field(None, ge=0, allow_inf_nan=False)
     """Maximum L2 norm of an update's delta from the global model, over all trained tensors. A larger update is rejected with the reason
@@ -1087,11 +1081,6 @@ class Spec(Model):
     def compression(self) -> str | None:
         """Name of the codec that compresses updates, if there is one."""
         return self.transport.upload if self.transport.upload in COMPRESSING else None
-
-    @property
-    def transforms(self) -> dict[str, Any]:
-        """The values of the fields that turn on a transform, by path."""
-        return {path: value for path, kind in TRANSFORMS.items() if (value := value_of(self, kind.option)) is not None}
 
     @property
     def download_compression(self) -> Compression | None:

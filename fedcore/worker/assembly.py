@@ -6,8 +6,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.registry import COMPRESSING
-from fedcore.aggregation.transforms.clipping import Clipping
-from fedcore.aggregation.transforms.registry import TRANSFORMS
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.lifecycle import Client, Pipeline
@@ -43,6 +41,7 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.SIMULATION: welcome.client_sums is not None,
         conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
         conflicts.MAX_CHANGE: welcome.encoding is not None and welcome.encoding.max_change is not None,
+        conflicts.CLIP_NORM: clips,
         conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,
         conflicts.RECORD_PRIVACY: welcome.privacy is not None,
@@ -54,7 +53,6 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.SCRIPT: is_script(options.entrypoint),
         conflicts.SITE_POLICY: options.policy or options.privacy_ledger,
         **{codec.option: name == welcome.compression for name, codec in COMPRESSING.items()},
-        **{kind.option: path in welcome.transforms or (kind is Clipping and clips) for path, kind in TRANSFORMS.items()},
     }
     return [option for option, applies in in_effect.items() if applies]
 
@@ -77,11 +75,11 @@ def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
         demand_masks(welcome)
     is_evaluator = welcome.evaluator is not None
     training_terms = welcome.client_sums or welcome.masking or welcome.privacy or welcome.baselines
-    unknown = [*(welcome.transforms.keys() - TRANSFORMS.keys()), *({welcome.compression} - {None, *COMPRESSING})]
+    has_unknown_codec = welcome.compression is not None and welcome.compression not in COMPRESSING
     problems = {
         "the job must have both secure aggregation and its encoding, or neither": (welcome.masking is None) != (welcome.encoding is None),
         "the job wants this worker only to evaluate, and also sets terms for its training": is_evaluator and training_terms,
-        f"the job uses {', '.join(map(str, unknown))}, which this version of FedCore does not have; upgrade the worker": unknown,
+        f"the job uses {welcome.compression}, which this version of FedCore does not have; upgrade the worker": has_unknown_codec,
     }
     for message, found in problems.items():
         if found:

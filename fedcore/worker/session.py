@@ -356,7 +356,6 @@ class Session:
                 fingerprint=self._abilities.fingerprint,
                 private=self._abilities.private,
                 sum_format=SUM_FORMAT,
-                client_samples=self._abilities.client_samples,
             )
         except ValidationError as error:
             problem = error.errors()[0]

@@ -69,7 +69,7 @@ class _Answered:
 
 
 def _identity(order: TaskOrder) -> tuple[object, ...]:
-    return order.kind, order.round, order.base and order.base.id, order.counted, order.max_samples, order.clients
+    return order.kind, order.round, order.base and order.base.id, order.counted, order.clients
 
 
 class WorkerLoop:

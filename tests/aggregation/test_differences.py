@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedcore.aggregation.clipping import clip_update
+from fedcore.aggregation.similarity import compare_updates
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Checked, UpdateValidator
-from fedcore.aggregation.transforms.clipping import clip_update
-from fedcore.aggregation.transforms.similarity import compare_updates
 
 ROLES = {"fedcore.roles": '{"variance": "statistic"}'}
 

@@ -49,9 +49,3 @@ def test_the_counts_of_the_reports_are_the_weights(tmp_path, options):
 def test_max_samples_applies_to_each_update(tmp_path):
     record = run(tmp_path, {"workers.maxSamples": 30, "quorum.percent": 75})
     assert record.model["mean"][0] == pytest.approx(80 / 60)
-
-
-@pytest.mark.parametrize("options", [{}, SIMULATED], ids=["plain", "simulated"])
-def test_max_share_is_refused(tmp_path, options, capfd):
-    assert run(tmp_path, {"aggregation.maxShare": 0.3, **options}).model is None
-    assert "maxShare needs the number of samples before training" in "".join(capfd.readouterr())

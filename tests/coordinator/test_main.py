@@ -280,17 +280,6 @@ def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
     assert f"the worker has FedCore 9.0, the coordinator {build_version()}" in refused.value.faultString
 
 
-@pytest.mark.slow
-def test_census_of_the_largest_simulation_fits_into_a_registration(tmp_path):
-    simulation = "  simulation: {clients: 100000}\n  aggregation: {maxShare: 0.5}\n"
-    coordinator = start_coordinator(tmp_path, job() + simulation)
-    try:
-        worker = Worker(coordinator, 0).register(client_samples=",".join([str(2**29 - 1)] * 100_000))
-        assert worker.task()["kind"] == "init"
-    finally:
-        stop_coordinator(coordinator)
-
-
 # -- a whole job ------------------------------------------------------------------------------------------------------------------------
 
 

@@ -67,7 +67,6 @@ def test_a_corrected_count_or_a_changed_job_admits_the_worker(bottle):
     "parts",
     [
         {"workers": {"replicas": 3, "maxSamples": 90_000}},
-        {"aggregation": {"maxShare": 0.5}},
         {"aggregation": {"algorithm": "trimmedmean", "parameters": {"group": "1", "trim": "0.34"}}, "quorum": {"percent": 100}},
         {"strategy": {"entrypoint": "a:b", "methods": ["derivatives"]}},
         {"simulation": {"clients": 6}},

@@ -56,9 +56,8 @@ _WELCOME_EXTRAS = {
     "client_sums": {"clients": "0"},
     "compression": "int8",
     "steps": True,
-    "transforms": {"aggregation.clipNorm": 1e-6},
 }
-_ORDER_EXTRAS = {"counted": 0, "max_samples": 1, "layout_only": True}
+_ORDER_EXTRAS = {"counted": 0, "layout_only": True}
 _VALUES = {
     bool: [True, False],
     int: [0, 1, 2, 3, 32, 64, -1],

@@ -59,7 +59,6 @@ OPTIONS = {
     "aggregation.algorithm": ["fedavg", *OPTIMIZERS, "trimmedmean"],
     "aggregation.serverOptimizer": [*OPTIMIZERS],
     "aggregation.parameters": [True],
-    "aggregation.maxShare": [0.3, 0.45],
     "aggregation.maxNorm": [8.0],
     "aggregation.clipNorm": [0.4],
     "aggregation.compareUpdates": [True],
@@ -135,7 +134,6 @@ _CHANCES = {
     "transport.exactBytes": 0.6,
     "quorum.percent": 0.7,
     "aggregation.parameters": 0.5,
-    "aggregation.maxShare": 0.35,
     "aggregation.clipNorm": 0.35,
     "simulation.clients": 0.35,
     "simulation.clientsPerRound": 0.5,
@@ -296,7 +294,7 @@ def draw(seed):
             | (set() if 1_000_000 < job.max_client_samples < math.inf else {"miscounts"})
             | ({"outlier"} if job.max_norm or job.max_change < math.inf else set())
         )
-    if job.private or job.max_share:  # the task would list all its patients, and the reference try all caps
+    if job.private:  # the task would list all its patients
         traits -= {"miscounts"}
     if job.simulated and "diverges-once" in traits:  # a simulated client has no second try
         traits ^= {"diverges-once"}
@@ -322,8 +320,4 @@ def draw(seed):
             faults.first_rounds = generator.randrange(job.rounds)
         elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:  # sites would have to approve it
             faults.stops_early = is_accepted(draw_options(seed) | STOP_EARLY)
-    if job.max_share and ("workers.sites" in spec or spec["quorum.percent"] < 100 or job.per_round < job.clients) and not job.simulated:
-        # The cap follows from the workers that are registered when a round opens, which a crash would leave to chance.
-        faults.worker_crashes = faults.coordinator_crashes = faults.failures = set()
-        faults.first_rounds, faults.stops_early = 0, False
     return Scenario(seed, spec | {"task.parameters": parameters}, faults, is_random=True)

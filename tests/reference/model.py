@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
-from fractions import Fraction
 from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -52,7 +51,8 @@ class Job:
         self.optimizer = get("aggregation.serverOptimizer", self.algorithm if self.algorithm in OPTIMIZERS else None)
         given = {name: float(value) for name, value in get("aggregation.parameters", {}).items()}
         self.settings = {"trim": 0.2, "group": 2} | OPTIMIZERS.get(self.optimizer, {}) | given
-        self.clip_norm, self.max_norm, self.max_share = (get(f"aggregation.{name}") for name in ("clipNorm", "maxNorm", "maxShare"))
+        self.clip_norm = get("aggregation.clipNorm")
+        self.max_norm = get("aggregation.maxNorm")
         self.secure = get("security.secureAggregation.mode", "required" if get("workers.sites") else "off") == "required"
         self.min_epochs = get("workload.minEpochs", max(self.epochs / 2, 0.1) if self.secure else 0.1)
         if get("workload.policy") == "fixed":
@@ -412,17 +412,11 @@ def is_awaited(job, epochs):
     return job.grace_seconds is None and epochs <= job.min_epochs
 
 
-def weight_cap(samples, max_share):
-    """Return the largest whole weight at which no client exceeds its share. If there is none, all count as much as the smallest."""
-    share, caps = Fraction(str(max_share)), range(max(samples), 0, -1)
-    return next((cap for cap in caps if cap <= share * sum(min(cap, one) for one in samples)), min(samples))
-
-
 def is_out_of_proportion(job, client, everyone):
     """Return whether a worker is refused for claiming more than 1,000 times the samples of all others. An explicit limit allows that."""
     is_weighted = job.algorithm != "trimmedmean" and not job.client_private
     others = sum(one.samples for one in everyone) - client.samples
-    is_unlimited = job.max_share is None and job.max_client_samples == math.inf
+    is_unlimited = job.max_client_samples == math.inf
     return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
 
 
@@ -589,8 +583,7 @@ def run(job, create_task, timing, start_file, secrets):
             metrics={} if job.client_private else values_of(pool_groups(job, losses)),
         )
 
-        cap = math.inf if job.max_share is None else weight_cap([clients[index].samples for index in sampled], job.max_share)
-        weights = [min(update.samples, cap) for update in updates]
+        weights = [update.samples for update in updates]
         if job.clip_norm is not None and not job.secure:  # again: quantization and rounding can lengthen a delta
             for update in updates:
                 update.weights = clip(update.weights, model, trained, job.clip_norm)

@@ -33,7 +33,6 @@ MUTATIONS = {
     ),
     "an empty simulated client ends its process": ("simulation/runner.py", "except EmptyClientError:", "except ():"),
     "a metric that has failed at one client is the mean of the others": ("metrics/pooling.py", "one.failed if one.samples else ()", "()"),
-    "simulation ignores maxShare": ("simulation/runner.py", "max_samples=self._cap", "max_samples=None"),
     "simulated clients lose their personal layers": (
         "simulation/runner.py",
         "        self._trained_round = order.round\n",

@@ -97,7 +97,6 @@ REGRESSIONS = [
             "workers.maxSamples": 2000000,
             "evaluation.metric": "auc",
             "quorum.graceSeconds": 0,
-            "aggregation.maxShare": 0.45,
             "evaluation.baselines": True,
             "transport.upload": "int8",
             "simulation.clients": 9,

@@ -93,10 +93,9 @@ def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):
         def train(self, weights, work):
             return Trained({"w": weights["w"] + (np.nan if self.index == 2 else 1)}, self.samples())
 
-    clients = simulate(Uneven, tmp_path, "0-3", census=True, max_samples=50)
+    clients = simulate(Uneven, tmp_path, "0-3", max_samples=50)
     report = train(clients, ZERO, clients="0-3").report
     assert (report.clients, report.clients_empty, report.clients_rejected, report.samples) == (1, 1, 2, 3)
-    assert clients.abilities.client_samples == "0,3,5,0"
     assert train(clients, ZERO, 2, clients="0").report.clients == 0
 
 

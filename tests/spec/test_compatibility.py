@@ -35,10 +35,10 @@ def spec(**parts):
 @pytest.mark.parametrize(
     "parts",
     [
-        {**SIMULATED, "aggregation": {"clipNorm": 1.0, "maxShare": 0.5}, "transport": {"upload": "int8"}},
+        {**SIMULATED, "aggregation": {"clipNorm": 1.0}, "transport": {"upload": "int8"}},
         {"aggregation": {**TRIMMED, "parameters": {"trim": "0.25", "learningRate": "0.1"}}},
     ],
-    ids=["clipping, a weight cap and quantization in a simulation", "a server optimizer after the trimmed mean"],
+    ids=["clipping and quantization in a simulation", "a server optimizer after the trimmed mean"],
 )
 def test_options_that_work_together(parts):
     spec(**parts)
@@ -47,7 +47,6 @@ def test_options_that_work_together(parts):
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        ({"aggregation": {"algorithm": "trimmedmean", "maxShare": 0.5}}, "weighted by samples"),
         ({**SIMULATED, "aggregation": TRIMMED}, "it needs a worker for each client"),
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),

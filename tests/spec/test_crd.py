@@ -42,8 +42,9 @@ def test_the_committed_reference_is_what_the_models_say():
 
 
 def test_exclusive_bounds_reach_the_api_server_and_the_reference():
-    share = dict(FIELDS)["job.spec.aggregation.maxShare"]
-    assert share.items() >= {"minimum": 0, "exclusiveMinimum": True, "maximum": 1, "exclusiveMaximum": True}.items()
+    fields = dict(FIELDS)
+    assert fields["job.spec.privacy.epsilon"].items() >= {"minimum": 0, "exclusiveMinimum": True}.items()
+    assert fields["job.spec.workers.maxSamples"].items() >= {"maximum": 2**29, "exclusiveMaximum": True}.items()
     assert "| `privacy.epsilon` | a number above 0 and at most 50.0 |" in reference()
 
 

@@ -376,7 +376,11 @@ def test_an_override_mends_what_the_file_has_wrong(write):
     [
         ("spec.privacy.epsilon", "100", f"--set spec.privacy.epsilon: 100 is out of range; allowed: {EPSILON}"),
         ("spec.privacy.epsilon", "0", f"--set spec.privacy.epsilon: 0 is out of range; allowed: {EPSILON}"),
-        ("spec.aggregation.maxShare", "1", "--set spec.aggregation.maxShare: 1 is out of range; allowed: a number above 0 and below 1"),
+        (
+            "spec.workers.maxSamples",
+            "0",
+            "--set spec.workers.maxSamples: 0 is out of range; allowed: a whole number, at least 1 and below 536870912",
+        ),
         ("spec.quorum.percent", "150", "--set spec.quorum.percent: 150 is out of range; allowed: a whole number from 1 to 100"),
         ("spec.quorum.percent", "x", '--set spec.quorum.percent: "x" is text; allowed: a whole number from 1 to 100'),
         ("spec.quorum.percnt", "5", '--set spec.quorum.percnt: unknown field, did you mean "percent"? allowed: percent, minWorkers'),

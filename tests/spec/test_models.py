@@ -72,7 +72,6 @@ def test_every_default_is_the_documented_one():
             "algorithm": "fedavg",
             "parameters": {},
             "serverOptimizer": None,
-            "maxShare": None,
             "maxNorm": None,
             "clipNorm": None,
             "compareUpdates": False,

@@ -1,4 +1,4 @@
-"""One client's update in memory, as transforms and codecs see it."""
+"""One client's update in memory, as codecs see it."""
 
 from __future__ import annotations
 
@@ -38,22 +38,19 @@ class Update:
     Attributes
     ----------
     weights : ModelBytes
-        The trained model. A transform may change it in place.
+        The trained model.
     base : ModelBytes
         The global model that it was trained from. Read only.
     samples : int
         Weight of the update in the mean.
-    max_samples : int or None
-        The round's cap on ``samples``, if it has one.
     state : dict of ndarray
-        On the client: arrays that transforms and codecs carry from round to round. They are read-only, so replace them. That is
+        On the client: arrays that the codec carries from round to round. They are read-only, so replace them. That is
         kept only if the update counts.
     """
 
     weights: ModelBytes
     base: ModelBytes
     samples: int
-    max_samples: int | None = None
     state: dict[str, NDArray[Any]] = field(default_factory=dict)
 
 

@@ -60,11 +60,10 @@ class StrategyRounds(Feature):
         """Reset the counts."""
         self._clients = self._left_out = 0
 
-    def on_accept(self, report: UpdateReport, weight: int) -> int:
+    def on_accept(self, report: UpdateReport) -> None:
         """Count simulated clients."""
         self._clients += report.clients
         self._left_out += report.clients_rejected + report.clients_spent
-        return weight
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Fail the job if too many workers have declined. Wait for the other answers first, so that one message names them all."""

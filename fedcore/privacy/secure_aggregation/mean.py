@@ -11,12 +11,12 @@ import numpy as np
 
 from fedcore.aggregation.exact_mean import ExactMean, MeanPiece
 from fedcore.aggregation.exact_sum import SumState
+from fedcore.aggregation.similarity import compare_updates
 from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError, NoUpdatesError
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.aggregation.tensors.model_file import UpdateFile, VersionWriter, memory_reader
 from fedcore.aggregation.tensors.validation import read_exactly
-from fedcore.aggregation.transforms.similarity import compare_updates
 from fedcore.privacy.secure_aggregation.encoding import (
     CHUNK_WORDS,
     COUNTER_BITS,
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.exact_mean import Workspace
+    from fedcore.aggregation.similarity import Comparison
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion
     from fedcore.aggregation.tensors.validation import ReadAt
-    from fedcore.aggregation.transforms.similarity import Comparison
     from fedcore.privacy.secure_aggregation.encoding import UploadSection
     from fedcore.privacy.secure_aggregation.masks import Masks
     from fedcore.privacy.secure_aggregation.ring import Words

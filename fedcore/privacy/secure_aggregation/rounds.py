@@ -225,7 +225,7 @@ class SecureRounds(RoundProtocol):
             return Result.STALE  # it is masked for other members, and would corrupt the sum
         return Result.ACCEPTED
 
-    def accept(self, worker: Worker, event: msg.SubmitUpdate, weight: int, arrived: float) -> None:
+    def accept(self, worker: Worker, event: msg.SubmitUpdate, arrived: float) -> None:
         """Accept a key offer or, once the sum has started, a masked update."""
         assert event.report.sum is not None
         if self.sum is None:
@@ -233,7 +233,7 @@ class SecureRounds(RoundProtocol):
             return
         self.sum.add_upload(worker.index, event.report.sum.exponents)
         self._uploads[worker.index] = worker, event, arrived
-        self.state.emit(msg.Merge(event.report.upload, worker.name, weight, worker.index))
+        self.state.emit(msg.Merge(event.report.upload, worker.name, event.report.samples, worker.index))
 
     # -- the masked sum --------------------------------------------------------------------------------------------------------------------
 

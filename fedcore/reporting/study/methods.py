@@ -134,8 +134,6 @@ def _aggregation(job: StudyJob) -> Iterator[str]:
         yield f"Of {len(entries)} requested updates, {missed} did not count in their round."
     if aggregation.clip_norm:
         yield f"Updates were clipped to a norm of {aggregation.clip_norm:g}."
-    if aggregation.max_share:
-        yield f"No participant had more than {aggregation.max_share:.0%} of the weight."
     if job.spec.compression:
         yield f"Updates were compressed to {job.spec.compression}."
 

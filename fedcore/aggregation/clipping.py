@@ -12,35 +12,17 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore._util.process.log import log_event
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.update import trained_chunks
-from fedcore.aggregation.transforms.transform import Transform
-from fedcore.protocol.capabilities import Capability, Option
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
-    from fedcore.aggregation.tensors.update import ModelBytes, Update
+    from fedcore.aggregation.tensors.update import ModelBytes
 
 _MARGINS = (2**-20, 2**-14, 2**-8, 2**-4, 2**-2, 0.51)
 """Margins below the limit that are tried in turn, until the norm is within it after rounding. Rounding at most doubles a delta."""
-
-
-class Clipping(Transform):
-    """Clips on the client, and again on the server, which cannot rely on the client."""
-
-    option = Option("aggregation.clipNorm", needs={Capability.DELTA})
-
-    def on_client(self, update: Update) -> None:
-        """Clip the update, and log its norm if it was above the limit."""
-        if self.value < (norm := clip_update(update.weights, update.base, self.value)) < math.inf:
-            log_event("update_clipped", norm=float(f"{norm:.4g}"), to=self.value)
-
-    def on_server(self, update: Update) -> bool:
-        """Clip an update that is still above the limit."""
-        return bool(clip_update(update.weights, update.base, self.value) > self.value)
 
 
 def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
