@@ -22,7 +22,6 @@ class EncodedUpdate
   def rejection
     all = @deltas.flatten
     return "non_finite" unless all.all?(&:finite?)
-    return "out_of_range" if all.map(&:abs).max > @encoding.fetch("max_change", Float::INFINITY)
 
     "norm" if Math.sqrt(all.sum(&:abs2)) > @encoding.fetch("max_norm", Float::INFINITY)
   end

@@ -53,19 +53,19 @@ def validate(paths: Sequence[Path], overrides: Sequence[tuple[str, str]] = (), *
             exit_code = _INVALID
             continue
         print(f"{path}: valid", *describe_disclosure(job.spec), sep="\n  ", file=sys.stderr if resolved else sys.stdout)
-        _warn_of_limits(job)
+        _warn_of_max_norm(job)
         if resolved:
             start = "---\n" if len(paths) > 1 else ""
             print(f"{start}{resolved_yaml(draft, job)}", end="")
     return exit_code
 
 
-def _warn_of_limits(job: FederatedJob) -> None:
+def _warn_of_max_norm(job: FederatedJob) -> None:
     spec = job.spec
-    for field, limit in {"aggregation.maxNorm": spec.aggregation.max_norm, "transport.maxChange": spec.transport.max_change}.items():
-        if limit is not None and spec.masking is not None:
-            why = "because a rejected update reveals something about their data"
-            print(f"warning: sites refuse spec.{field} with secure aggregation, {why}; use spec.aggregation.clipNorm", file=sys.stderr)
+    if spec.aggregation.max_norm is not None and spec.masking is not None:
+        why = "because a rejected update reveals something about their data"
+        refusal = f"sites refuse spec.aggregation.maxNorm with secure aggregation, {why}"
+        print(f"warning: {refusal}; use spec.aggregation.clipNorm", file=sys.stderr)
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:

@@ -125,9 +125,9 @@ def _find_problems(spec: Spec, shipped: Collection[str]) -> Iterator[tuple[str, 
     has_one_table = all(len(site.slots) == 1 for site in spec.workers.sites) and not spec.workers.own_slots
     if has_one_table and spec.task.worker_entrypoint.startswith(ANALYSES) and "{index}" in spec.task.parameters.get("table", ""):
         yield "task.parameters.table", "this names the example tables of a local run; remove it, since each site names its own table"
-    for field, limit in {"aggregation.maxNorm": spec.aggregation.max_norm, "transport.maxChange": spec.transport.max_change}.items():
-        if limit is not None and spec.masking is not None:
-            yield field, "sites refuse this with secure aggregation, since a rejection reveals something; use spec.aggregation.clipNorm"
+    if spec.aggregation.max_norm is not None and spec.masking is not None:
+        refusal = "sites refuse this with secure aggregation, since a rejection reveals something"
+        yield "aggregation.maxNorm", f"{refusal}; use spec.aggregation.clipNorm"
     if ":" in (entrypoint := spec.task.worker_entrypoint) and (top := re.split("[.:]", entrypoint)[0]) in sys.stdlib_module_names:
         yield "task.entrypoint", f"{top} is a module of Python's standard library; rename yours"
     if shipped and spec.workers.code.may_differ:

@@ -29,7 +29,6 @@ SIMULATION = Option(
 OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
 SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION, Capability.PLAIN_AGGREGATE})
 DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL})
-MAX_CHANGE = Option("transport.maxChange", needs={Capability.DELTA})
 CLIP_NORM = Option("aggregation.clipNorm", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 COMPARE_UPDATES = Option(

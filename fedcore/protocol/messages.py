@@ -195,8 +195,6 @@ class FixedPointEncoding(Message):
     """Bits per value of a scaled tensor."""
     exact_bytes: int = Field(4 * 2**20, ge=0, le=2**30)
     """Budget in bytes for the float tensors of an upload that are encoded exactly. The others are scaled and rounded."""
-    max_change: float | None = Field(None, gt=0)
-    """Maximum absolute delta of a float."""
     max_norm: float | None = None
     """Maximum L2 norm of the delta across all trained tensors."""
 

@@ -46,7 +46,6 @@ REFUSED = str(PublicCause.POLICY)
 """The only explanation of a refusal that the coordinator gets. The details are in the site's own log and audit log."""
 DEFAULT_DATASET = "default"
 _DEFAULTS = DatasetRules()
-_LIMITS_OF_UPDATES = {"encoding.max_norm": "aggregation.maxNorm", "encoding.max_change": "transport.maxChange"}
 _TRAINS = "it wants the site to train, but the policy allows only evaluation"
 
 
@@ -451,11 +450,9 @@ class SitePolicy(Model):
             problems += [
                 f"it may call {one}(), which is not listed under methods" for one in methods if one not in {"train", *rule.methods}
             ]
-        problems += [
-            f"{field} would reveal the size of this site's update despite the masks; the job can use aggregation.clipNorm instead"
-            for setting, field in _LIMITS_OF_UPDATES.items()
-            if setting in settings
-        ]
+        if "encoding.max_norm" in settings:
+            leak = "aggregation.maxNorm would reveal the size of this site's update despite the masks"
+            problems.append(f"{leak}; the job can use aggregation.clipNorm instead")
         if problems:
             raise ValueError("; ".join(problems))
         return Grant(rule, name, dataset, disclosure)

@@ -43,7 +43,6 @@ JOB_OPTIONS = (
     *CODEC_OPTIONS,
     conflicts.CLIP_NORM,
     conflicts.DOWNLOAD_COMPRESSION,
-    conflicts.MAX_CHANGE,
     conflicts.MAX_NORM,
     conflicts.COMPARE_UPDATES,
     conflicts.CLIENT_PRIVACY,

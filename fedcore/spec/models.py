@@ -726,10 +726,6 @@ class Transport(Model):
     """With secure aggregation: bytes of an upload to spend on float tensors that are summed exactly, smallest first. A float32 value takes
     40 bytes and a float64 value 268. Integers are always exact. If unset, 4194304 (4 MiB).
     """
-    max_change: float | None = Field(None, gt=0, allow_inf_nan=False)
-    """With secure aggregation: a worker rejects its own update if a float changes by more than this. It does not affect precision. If
-    unset, there is no limit.
-    """
 
     @property
     def is_fixed_point(self) -> bool:
@@ -960,7 +956,7 @@ _FOR_TRAINING = (
 )
 _MAX_ROUNDS = 100_000
 _UNMASKED = f"!{SECURE_CEL}"
-_ONLY_SECURE = "transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation"
+_ONLY_SECURE = "transport.exactBytes and a fixed-point transport.upload need secure aggregation"
 _OR_OFF = ', or set security.secureAggregation.mode to "off", which lets the coordinator see each update'
 
 
@@ -999,7 +995,7 @@ class Spec(Model):
                 'with fewer than 3 sites, set security.secureAggregation.mode: "off"',
             ),
             rule(
-                f"{SECURE_CEL} || !(has(self.transport.exactBytes) || has(self.transport.maxChange)"
+                f"{SECURE_CEL} || !(has(self.transport.exactBytes)"
                 " || has(self.transport.upload) && self.transport.upload.startsWith('fixed'))",
                 _ONLY_SECURE,
             ),
@@ -1075,7 +1071,7 @@ class Spec(Model):
         if not transport.is_fixed_point:
             return None
         given = {"width": int(transport.upload.removeprefix("fixed")), "max_norm": self.aggregation.max_norm}
-        return FixedPointEncoding.model_validate(given | transport.model_dump(include={"exact_bytes", "max_change"}, exclude_none=True))
+        return FixedPointEncoding.model_validate(given | transport.model_dump(include={"exact_bytes"}, exclude_none=True))
 
     @property
     def compression(self) -> str | None:
@@ -1150,7 +1146,7 @@ class Spec(Model):
             defaults["security"] = self.security.model_copy(update={"secure_aggregation": secure})
         transport, workload = self.transport, self.workload
         if secure.mode != "required":
-            given = {"upload": transport.is_fixed_point or None, "exactBytes": transport.exact_bytes, "maxChange": transport.max_change}
+            given = {"upload": transport.is_fixed_point or None, "exactBytes": transport.exact_bytes}
             if name := next((name for name, value in given.items() if value is not None), None):
                 raise broken((f"transport.{name}", f"{_ONLY_SECURE}; remove it, or set security.secureAggregation.mode to required"))
             return self

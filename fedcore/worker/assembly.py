@@ -40,7 +40,6 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.SECURE_AGGREGATION: welcome.masking is not None,
         conflicts.SIMULATION: welcome.client_sums is not None,
         conflicts.DOWNLOAD_COMPRESSION: welcome.steps,
-        conflicts.MAX_CHANGE: welcome.encoding is not None and welcome.encoding.max_change is not None,
         conflicts.CLIP_NORM: clips,
         conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,

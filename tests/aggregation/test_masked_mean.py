@@ -186,7 +186,6 @@ def test_a_scale_that_fits_only_a_lost_update_is_reported(files):
         ([0, np.nan], {}, Rejection.NON_FINITE, "'w' has NaN"),
         ([0, -np.inf], {}, Rejection.NON_FINITE, "'w' has NaN"),
         ([0, 1e31], {}, Rejection.OUT_OF_RANGE, "has training diverged?"),
-        ([0, 4.5], {"max_change": 4.0}, Rejection.OUT_OF_RANGE, "changes by more than transport.maxChange (4)"),
         ([3, 4], {"max_norm": 4.9}, Rejection.NORM, "exceeds maxNorm (4.9)"),
     ],
 )

@@ -186,7 +186,6 @@ def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
         ({"privacy.epsilon": "3"}, "level: noisy", None),
         ({"privacy.epsilon": "3", "workers.evaluators": "1"}, "only evaluate, the level is aggregate", None),
         ({"security.secureAggregation.mode": "required", "aggregation.maxNorm": "1"}, "level: aggregate", "aggregation.maxNorm"),
-        ({"security.secureAggregation.mode": "required", "transport.maxChange": "1"}, "level: aggregate", "transport.maxChange"),
     ],
 )
 def test_the_disclosure_level_and_the_limits_that_sites_refuse(folder, capsys, monkeypatch, fields, level, warning):

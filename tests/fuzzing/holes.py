@@ -27,7 +27,7 @@ HOLES = {
         ("worker/assembly.py", "SIMULATION: welcome.client_sums is not None", "SIMULATION: False")
     ],
     "a rejection quotes a value": [
-        ("privacy/secure_aggregation/encoding.py", "has a value that changes by more", "changes by {largest}, which is more"),
+        ("privacy/secure_aggregation/encoding.py", "its delta exceeds", "its delta, {math.sqrt(squares)}, exceeds"),
         ("sites/gate/allowlist.py", '"declined": declined, "detail": ""', '"declined": declined'),
     ],
     "a model is reused without one site": [("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")],
@@ -74,7 +74,7 @@ POLICY_HOLES = {
         "task", "a second training", [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.EVALUATE"))]
     ),
     "maxNorm measures a masked update": PolicyHole(
-        "task", "answer to train:.* rejection", [(_POLICY, "if setting in settings", "if False")]
+        "task", "answer to train:.* rejection", [(_POLICY, 'if "encoding.max_norm" in settings', "if False")]
     ),
     "evaluations are not counted": PolicyHole(
         "validation of a task",

@@ -17,7 +17,7 @@ from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.messages import FixedPointEncoding
 from tests.fuzzing.task import TELLTALE, make_model
 
-ENCODING = FixedPointEncoding(exact_bytes=80, max_change=100)
+ENCODING = FixedPointEncoding(exact_bytes=80, max_norm=100)
 _UPLOAD = UploadFormat(WeightsFile.encode(make_model(0)).layout, ENCODING)
 _EXACT, _SCALED = _UPLOAD.sections
 

@@ -64,7 +64,6 @@ OPTIONS = {
     "aggregation.compareUpdates": [True],
     "transport.upload": ["weights", "bfloat16", "int8", "fixed32", "fixed40", "fixed64"],
     "transport.download": ["weights", "bfloat16", "int8"],
-    "transport.maxChange": [3.0],
     "transport.exactBytes": [0, 400],
     "simulation.clients": [6, 9],
     "simulation.clientsPerRound": [4],
@@ -199,7 +198,7 @@ def site_policy(scenario):
         return None
     job, traits = Job(spec), set(spec["task.parameters"]["traits"].split())
     obstacles = {
-        "a limit would measure a masked update": job.secure and spec.keys() & {"aggregation.maxNorm", "transport.maxChange"},
+        "a limit would measure a masked update": job.secure and "aggregation.maxNorm" in spec,
         "each reply needs the level detailed": job.strategy == "Maximum",
         "the gate sends the registered counts": "fewer-samples" in traits,
         "an update that has left is not trained again": "diverges-once" in traits and not job.secure,
@@ -292,7 +291,7 @@ def draw(seed):
             {"empty", "diverges"}
             | ({"oversized"} if job.max_client_samples < 250 else set())
             | (set() if 1_000_000 < job.max_client_samples < math.inf else {"miscounts"})
-            | ({"outlier"} if job.max_norm or job.max_change < math.inf else set())
+            | ({"outlier"} if job.max_norm else set())
         )
     if job.private:  # the task would list all its patients
         traits -= {"miscounts"}

@@ -61,7 +61,7 @@ class Job:
         self.colluding = get("security.secureAggregation.colluding", 1)
         self.min_cohort = max(get("security.secureAggregation.minimumCohort", 3), self.colluding + 2)
         self.upload, self.download = get("transport.upload", "fixed40" if self.secure else "weights"), get("transport.download", "weights")
-        self.max_change, self.exact_bytes = get("transport.maxChange", math.inf), get("transport.exactBytes", 2**22)
+        self.exact_bytes = get("transport.exactBytes", 2**22)
         self.client_private = get("privacy.unit") == "client"
         self.private = "privacy.epsilon" in spec and not self.client_private
         self.by_patient = get("privacy.unit") == "patient"
@@ -396,8 +396,7 @@ class Client:
         update.weights, update.residual = transmit(weights, base, trained, job.upload, self.residual)
         if job.max_norm is not None and norm(update.weights, base, trained) > job.max_norm:
             return None
-        changes = (np.abs(wide(weights[name]) - base[name]).max() for name in base if base[name].dtype.kind == "f")
-        return None if job.secure and max(changes) > job.max_change else update
+        return update
 
     def commit(self, update):
         self.state, self.residual = update.state, update.residual

@@ -250,9 +250,8 @@ def test_a_new_field_stays_at_the_site_until_it_is_listed(lead, monkeypatch):
     assert lead.ask(lead.order("train", 2))[0]["oldest"] == 39
 
 
-@pytest.mark.parametrize("limit", ["max_norm", "max_change"])
-def test_a_limit_that_would_measure_a_masked_update_is_refused(lead, limit):
-    lead.welcome |= SECURE | {"encoding": {limit: 0.5}}
+def test_a_limit_that_would_measure_a_masked_update_is_refused(lead):
+    lead.welcome |= SECURE | {"encoding": {"max_norm": 0.5}}
     assert lead.ask(lead.order("train", 1), policy=None, state_dir=lead.folder / "other")[0]["rejection"], "what it would show"
     assert "would reveal the size of this site's update" in refusal(lead, lead.order("train", 1))
     lead.welcome |= SECURE | {"clip_norm": 0.5}

@@ -18,7 +18,6 @@ COUNTS = {"strategy": {"entrypoint": "a:b", "methods": ["train", "counts"]}}
 NEED_UPDATES = [
     {"transport": {"upload": "int8"}},
     {"transport": {"download": "bfloat16"}},
-    {"transport": {"maxChange": 1.0}, "security": {"secureAggregation": {"mode": "required"}}},
     {"aggregation": {"clipNorm": 1.0}},
     {"aggregation": {"maxNorm": 1.0}},
     {"aggregation": {"compareUpdates": True}},
@@ -50,7 +49,7 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, "aggregation": TRIMMED}, "it needs a worker for each client"),
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
-        *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"maxChange": 3.0}, {"exactBytes": 0})),
+        *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"exactBytes": 0})),
         ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "is already a server optimizer"),
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),

@@ -76,7 +76,7 @@ def test_every_default_is_the_documented_one():
             "clipNorm": None,
             "compareUpdates": False,
         },
-        "transport": {"upload": "weights", "download": "weights", "exactBytes": None, "maxChange": None},
+        "transport": {"upload": "weights", "download": "weights", "exactBytes": None},
         "simulation": None,
         "workers": {
             "replicas": 8,

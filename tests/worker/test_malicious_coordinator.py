@@ -101,14 +101,13 @@ def test_simulated_clients_do_not_bypass_secure_aggregation(secure, start):
     assert {method for method, _ in secure.calls} == {"fedcore.register", "fedcore.leave"}
 
 
-@pytest.mark.parametrize(("limit", "reason"), [({"max_change": 16.0}, "out_of_range"), ({"max_norm": 5.0}, "norm")])
-def test_a_rejection_reveals_no_value(secure, start, limit, reason):
-    secure.transport["encoding"] |= limit
+def test_a_rejection_reveals_no_value(secure, start):
+    secure.transport["encoding"] |= {"max_norm": 5.0}
     secure.add_tasks(secure.train(1))
     secure.stop_worker()
     start(secure.url, "Distinctive").end()
     (report,) = reports(secure, 1)
-    assert report["rejection"] == reason
+    assert report["rejection"] == "norm"
     assert "437" not in json.dumps(report | {"seconds": 0, "base": ""})
 
 

@@ -14,19 +14,19 @@ from support.masked_sums import Members, secure_welcome
 
 
 def test_update_beyond_the_limit_stays_at_the_worker(server, start):
-    server.transport = secure_welcome(encoding={"max_change": 0.5})
-    server.submits.append({"result": "rejected", "reason": "out_of_range"})
+    server.transport = secure_welcome(encoding={"max_norm": 0.5})
+    server.submits.append({"result": "rejected", "reason": "norm"})
     server.add_tasks(server.train(1))
     server.stop_worker()
     assert start(server.url).end().exit_code == 0
     assert not server.params_of("PUT")
     ((_, _, update),) = server.params_of("fedcore.submit")
-    assert update["rejection"] == "out_of_range"
-    assert "'w' has a value that changes by more than transport.maxChange (0.5)" in update["detail"]
+    assert update["rejection"] == "norm"
+    assert "the L2 norm of its delta exceeds maxNorm (0.5)" in update["detail"]
 
 
 def test_a_coordinator_with_an_older_format_is_refused(server, start):
-    server.transport = {"encoding": {"width": 40, "exponent": -14, "max_change": 16.0}, "masking": {"minimum_cohort": 3, "colluding": 1}}
+    server.transport = {"encoding": {"width": 40, "exponent": -14}, "masking": {"minimum_cohort": 3, "colluding": 1}}
     ended = start(server.url).end()
     assert ended.exit_code == 2
     assert ended.message == "the coordinator has version 1 of secure aggregation, and this worker version 3; upgrade the coordinator"

@@ -262,9 +262,6 @@ class SecureCodec(Codec):
             largest, own_squares = self._measure(update, section)
             if not math.isfinite(largest):
                 return Rejected(Rejection.NON_FINITE, f"tensor {tensor.name!r} has NaN or infinity")
-            if encoding.max_change is not None and largest > encoding.max_change:
-                detail = f"tensor {tensor.name!r} has a value that changes by more than transport.maxChange ({encoding.max_change:g})"
-                return Rejected(Rejection.OUT_OF_RANGE, detail)
             if is_trained(layout, tensor):
                 squares += own_squares
                 if encoding.max_norm is None and _has_diverged(update, section, largest):
@@ -280,7 +277,7 @@ class SecureCodec(Codec):
     def _measure(self, update: Update, section: UploadSection) -> tuple[float, float]:
         """Return the largest absolute delta of a float tensor, and the sum of the squares if the job limits the norm."""
         tensor, dtype = section.tensor, dtype_of(section.tensor)
-        has_limit = self._encoding.max_norm is not None or self._encoding.max_change is not None
+        has_limit = self._encoding.max_norm is not None
         largest = squares = 0.0
         for start in range(0, tensor.values, CHUNK_VALUES):
             old, new = (model.view(tensor, start, min(CHUNK_VALUES, tensor.values - start)) for model in (update.base, update.weights))

@@ -64,7 +64,7 @@ def _failure(history, message):
     if message["call"] == "leave":
         return (reason := message["arguments"][-1]) in {*_FAILED, _WAITS} and reason
     if "rejection" in message:
-        return not (encoding.max_norm or encoding.max_change) and message["rejection"]
+        return not encoding.max_norm and message["rejection"]
     return tuple((name, message[name]) for name in ("declined", "baseline_problem") if message.get(name) in _DECLINED) or False
 
 

@@ -90,7 +90,7 @@ class History:
         terms = {"replicas": self.sites, "seed": self.seed, "parameters": job.parameters, "methods": job.methods, "disclosure": job.level}
         terms |= {"evaluator": None if job.trains else 0, "baselines": self.kind == "task" or None}
         if job.masked:
-            limit = self._random.choice([{"max_norm": 0.077}, {"max_change": 0.025}])  # about half of the usual updates pass
+            limit = {"max_norm": self._random.choice([0.077, 0.075])}  # about half of the usual updates pass
             terms["encoding"] = {"exact_bytes": 2**20 if job.methods else 80} | (limit if self._does("limit the updates") else {})
             masking = {"format": SUM_FORMAT, "entrypoint": job.entrypoint, "min_epochs": 1, "max_epochs": 2}
             terms["masking"] = masking | {"minimum_cohort": 3, "colluding": 1, "per_round": 3 if self._does("sample") else None}

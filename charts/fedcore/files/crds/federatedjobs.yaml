@@ -701,13 +701,6 @@ spec:
                     type: integer
                     minimum: 0
                     maximum: 1073741824
-                  maxChange:
-                    description: 'With secure aggregation: a worker rejects its own update if a float changes by more than this. It does not affect precision. If
-
-                      unset, there is no limit.'
-                    type: number
-                    minimum: 0
-                    exclusiveMinimum: true
               simulation:
                 description: 'Simulated clients, which the workers train in turn.
 
@@ -985,8 +978,8 @@ spec:
               rule: '!self.evaluation.baselines || !has(self.simulation) || self.simulation.clients <= 32'
             - message: 'with fewer than 3 sites, set security.secureAggregation.mode: "off"'
               rule: has(self.security.secureAggregation.mode) || self.workers.evaluators == self.workers.replicas || !(size(self.workers.sites) in [1, 2])
-            - message: transport.exactBytes, transport.maxChange and a fixed-point transport.upload need secure aggregation
-              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) || !(has(self.transport.exactBytes) || has(self.transport.maxChange) || has(self.transport.upload) && self.transport.upload.startsWith(''fixed''))'
+            - message: transport.exactBytes and a fixed-point transport.upload need secure aggregation
+              rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) || !(has(self.transport.exactBytes) || has(self.transport.upload) && self.transport.upload.startsWith(''fixed''))'
             - message: workers.replicas must not be greater than the number of simulated clients in a round
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
@@ -1041,8 +1034,6 @@ spec:
               rule: '!(has(self.aggregation.clipNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.download cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.transport.download) && self.transport.download != ''weights'' && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'transport.maxChange cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
-              rule: '!(has(self.transport.maxChange) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.maxNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.compareUpdates cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
