@@ -69,7 +69,6 @@ _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 _CLOSED_BY_PEER = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 """Errors raised by reads and writes after the peer closed the connection."""
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-_USUAL_HEAD = re.compile(rb"HTTP/1\.1 (20[01]) (OK|Created)\r\nContent-Type: [a-z/-]+\r\nContent-Length: ([0-9]{1,18})\r\n\r\n")
 _GROWTH_BYTES = 16 * 2**20
 _CONNECT_SECONDS = 10.0
 _TLS_RECORD_BYTES = 16 * 1024
@@ -520,7 +519,6 @@ def _open_connection(host: str, port: int | None, context: ssl.SSLContext | None
         connection = http.client.HTTPConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES)
     else:
         connection = http.client.HTTPSConnection(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES, context=context)
-    connection.response_class = _QuickResponse
     if proxy is not None:
         connection.set_tunnel(host, port, proxy.headers)
     return connection
@@ -582,31 +580,11 @@ def _has_answer(connection: http.client.HTTPConnection) -> bool:
         return True  # reading the response raises it again
 
     def response(*args: Any, **kwargs: Any) -> http.client.HTTPResponse:
-        connection.response_class = _QuickResponse
+        connection.response_class = http.client.HTTPResponse
         return _StartedResponse(start, *args, **kwargs)
 
     connection.response_class = response  # type: ignore[assignment]  # http.client only calls it
     return True
-
-
-class _QuickResponse(http.client.HTTPResponse):
-    """A response with a fast path for the coordinator's usual headers.
-
-    `http.client` parses headers with the email package, which takes a sixth of a worker's time in a short round.
-    """
-
-    _method: str | None
-
-    def begin(self) -> None:
-        usual = None if self._method == "HEAD" else _USUAL_HEAD.match(self.fp.peek())
-        if usual is None:
-            super().begin()
-            return
-        self.fp.read(usual.end())
-        self.version, self.reason, self.chunked, self.will_close = 11, usual[2].decode(), False, False
-        self.code = self.status = int(usual[1])
-        self.headers = self.msg = http.client.HTTPMessage()
-        self.length = int(usual[3])
 
 
 class _StartedResponse(http.client.HTTPResponse):
