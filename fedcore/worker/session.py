@@ -422,18 +422,7 @@ class Session:
             return answer
 
         try:
-            # Try once directly: most attempts succeed, and setting up the retries costs as much as a small request.
-            return observed_attempt()
-        except TransientError as error:
-            failures = [error]
-
-        def next_attempt() -> T:
-            if failures:
-                raise failures.pop()
-            return observed_attempt()
-
-        try:
-            return self._retrying(next_attempt)
+            return self._retrying(observed_attempt)
         except TransientError as error:
             if self._stopping.is_set():
                 raise WorkerExitError(ExitStatus(ExitReason.LEFT, "asked to stop")) from error
