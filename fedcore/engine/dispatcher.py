@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
@@ -35,8 +34,6 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import UpdateReport
 
 _TrainingAnswer: TypeAlias = UploadedAnswer | DeferredAnswer | InvalidAnswer | DeclinedAnswer
-_QUESTIONS = (msg.OfferUpload, msg.RequestTask, msg.SignOfLife)
-_ROUND_STAGES = (Stage.OPEN, Stage.SUMMING, Stage.CLOSING)
 
 
 class Dispatcher:
@@ -70,12 +67,6 @@ class Dispatcher:
         self._stopped: set[str] = set()
         """Sessions that have been told to stop."""
         self._shutdown_deadline: float | None = None
-        self._was_asked = False
-        """Whether the last input was only a query during a round, such as a request for a task. Most inputs are, and `run` can then usually
-        skip advancing the stage.
-        """
-        self._stage_deadline: float | None = None
-        """Cached time at which the stage next needs to advance, possibly infinite. None if it has to be recomputed."""
         self.protocol = protocol
         self.features = (*features, protocol)
         self.sessions = Sessions(state, protocol, self.features)
@@ -90,7 +81,6 @@ class Dispatcher:
     def handle(self, event: msg.DispatcherInput, now: float) -> None:
         """Handle an input. Call `run` afterwards."""
         state = self._state
-        self._was_asked = isinstance(event, _QUESTIONS) and state.stage in _ROUND_STAGES
         match event:
             case msg.RegisterWorker():
                 state.answer(event.ticket, self.sessions.register(event, now))
@@ -131,13 +121,11 @@ class Dispatcher:
         ``advance`` is the engine's transition function. It makes at most one transition per call, and is called until the state settles.
         """
         state, self._now = self._state, now
-        changed = self._propagate(now)
+        self._propagate(now)
         self.sessions.lose_silent(now)
         for _, kind, parked in self.sessions.polls.expired(now):
             state.answer(parked.ticket, TaskOrder(kind=TaskKind.WAIT) if kind is PollKind.TASK else self._continue_reply(now))
-        is_settled = not changed and self._is_settled(now)
-        self._was_asked, self._stage_deadline = False, self._stage_deadline if is_settled else None
-        while not is_settled and state.stage is not Stage.ENDED:
+        while state.stage is not Stage.ENDED:
             advance(now)
             if not self._propagate(now):
                 break
@@ -147,12 +135,6 @@ class Dispatcher:
             state.emit(msg.Shutdown())
         effects, state.effects = state.effects, []
         return effects
-
-    def _is_settled(self, now: float) -> bool:
-        """Return whether advancing the stage can be skipped: the last input changed nothing, and no deadline has passed."""
-        if not self._was_asked or self._state.changed or self._stage_deadline is None or now >= self._stage_deadline:
-            return False
-        return all(isinstance(effect, msg.Answer) and isinstance(effect.reply, msg.UploadAnswer) for effect in self._state.effects)
 
     def advance(self, now: float) -> None:
         """Advance the startup, the initialization or the round. The engine advances `final`, because it needs the result."""
@@ -165,13 +147,10 @@ class Dispatcher:
 
     def next_deadline(self, *limits: float | None) -> float | None:
         """Return when the next `Tick` is needed, or None. ``limits`` are the times at which the engine would end the job."""
-        if self._stage_deadline is None:
-            self._stage_deadline = self._find_stage_deadline(limits)
-        expiry, timeout = self.sessions.polls.next_expiry(), self.sessions.next_timeout()
-        first = min(self._stage_deadline, math.inf if expiry is None else expiry, math.inf if timeout is None else timeout)
-        return None if first == math.inf else first
+        times = [*self._stage_deadlines(limits), self.sessions.polls.next_expiry(), self.sessions.next_timeout()]
+        return min((at for at in times if at is not None), default=None)
 
-    def _find_stage_deadline(self, limits: Sequence[float | None]) -> float:
+    def _stage_deadlines(self, limits: Sequence[float | None]) -> list[float | None]:
         state = self._state
         times: list[float | None] = []
         if state.stage is Stage.ENDED:
@@ -183,7 +162,7 @@ class Dispatcher:
             if state.round_open and state.round is not None and state.round.grace_at is not None:
                 waits.append(state.round.grace_at)
             times += [at for at in waits if at > self._now]
-        return min((at for at in times if at is not None), default=math.inf)
+        return times
 
     def _propagate(self, now: float) -> bool:
         """React to a change of state: apply a pending end, and answer the affected long polls. Return whether there was a change."""
