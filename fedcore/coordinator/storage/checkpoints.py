@@ -10,14 +10,10 @@ not start.
 The newest version is replaced if the job's code has changed. If a crash interrupts those renames, the next start completes them.
 
 A version that the state lists as ``retained``, such as the best one, gets a hard link in ``versions/retained/``, so it survives pruning.
-
-The oldest checkpoint file is reused for the next one, unless another process has it open or it has another hard link. Its pages are
-already allocated, and allocating new ones takes as long as computing the mean.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -100,7 +96,6 @@ class CheckpointStore:
         self._folder = folder
         self._keep = keep
         self._syncing = ThreadPoolExecutor(3, thread_name_prefix="sync")
-        self._spare = folder / "spare.tmp"
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
         self._checksums: dict[str, str] = {}
@@ -228,7 +223,7 @@ class CheckpointStore:
                 sync_also = [*sync_also, partial(sync_directory, self._folder / RETAINED)]
         part, state_part, optimizer_part = (path.with_suffix(f"{suffix}.tmp") for suffix in (".safetensors", ".json", ".optimizer"))
         with ExitStack() as files:
-            weights = _SyncedFile(files.enter_context(self._empty_file(part)), self._syncing)
+            weights = _SyncedFile(files.enter_context(part.open("wb", buffering=0)), self._syncing)
             state_file = files.enter_context(state_part.open("wb", buffering=0))
             written = [weights]
 
@@ -245,7 +240,7 @@ class CheckpointStore:
                         file.wait()
                 raise
             for file in written:
-                file.finish()
+                file.wait()
             checksums = {number: checksum for number, checksum in self._checksums.items() if int(number) in retained}
             full = {**state, "schema": _SCHEMA, "base": weights.digest.hexdigest(), "size_bytes": weights.size_bytes}
             full |= {"fedcore": build_version(), "retained_bases": checksums}
@@ -314,7 +309,7 @@ class CheckpointStore:
             return
         name = f"{version:06d}"
         pattern = f"{name}.*.tmp" if (self._folder / f"{name}.json").exists() else f"{name}.*"
-        for unfinished in (self._spare, *self._folder.glob(pattern)):
+        for unfinished in list(self._folder.glob(pattern)):
             with suppress(OSError):
                 unfinished.unlink(missing_ok=True)
 
@@ -334,23 +329,8 @@ class CheckpointStore:
         # JSON files first, so that a crash in between leaves none without its weights.
         names = [name.partition(".") for name in os.listdir(self._folder)]  # noqa: PTH208 - paths take several times as long
         for kind, number in sorted((kind, number) for number, _, kind in names if number.isdigit() and int(number) <= newest - self._keep):
-            if kind == "safetensors":
-                (self._folder / f"{number}.{kind}").replace(self._spare)
-            elif kind and "." not in kind:
+            if kind and "." not in kind:
                 (self._folder / f"{number}.{kind}").unlink()
-
-    def _empty_file(self, part: Path) -> io.FileIO:
-        """Open a file to write from its start. It may be longer than the new content: truncate it afterwards."""
-        try:
-            self._spare.replace(part)
-        except FileNotFoundError:
-            return part.open("wb+", buffering=0)
-        file = part.open("rb+", buffering=0)
-        if _is_unshared(file.fileno()):
-            return file
-        file.close()
-        part.unlink()
-        return part.open("wb+", buffering=0)
 
     def _sync_folder(self) -> None:
         self._sync(partial(sync_directory, self._folder))
@@ -396,11 +376,6 @@ class _SyncedFile:
         """
         pending, self._pending = self._pending, []
         wait_all(pending)
-
-    def finish(self) -> None:
-        """Wait for the syncs, then truncate the file to its new length."""
-        self.wait()
-        os.ftruncate(self.descriptor, self.size_bytes)
 
 
 def wait_all(futures: Iterable[Future[Any]]) -> None:
@@ -449,18 +424,6 @@ def _check_state(descriptor: int, *, is_strategy: bool) -> Checked:
     if layout.file_bytes != os.fstat(descriptor).st_size:
         raise ValueError(f"{problem}: its length does not match its header")
     return Checked(layout, ())
-
-
-def _is_unshared(descriptor: int) -> bool:
-    """Return whether the file has a single link and is open only here. Only then does the kernel grant a write lease."""
-    if not hasattr(fcntl, "F_SETLEASE"):  # only Linux has leases; elsewhere, no file is reused
-        return False
-    try:
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError:  # in use, or a filesystem without leases
-        return False
-    return os.fstat(descriptor).st_nlink == 1
 
 
 def _write_all(descriptor: int, piece: memoryview) -> None:

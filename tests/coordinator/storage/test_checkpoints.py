@@ -16,8 +16,6 @@ from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 
-SPARE = "spare.tmp"
-
 
 @pytest.fixture
 def folder(tmp_path):
@@ -38,8 +36,7 @@ def filled(versions, bodies):
 
 
 def names(folder):
-    """The files that count; beside them one may lie that the next version is written over."""
-    return sorted(path.name for path in folder.iterdir() if path.name not in {SPARE, "damaged"})
+    return sorted(path.name for path in folder.iterdir() if path.name != "damaged")
 
 
 def test_nothing_is_stored_at_first(versions):
@@ -240,8 +237,7 @@ class Crash(BaseException):
     """The process is gone: nothing that the code does about errors may run on it."""
 
 
-STEPS = ["open 0", "open 1", "write 0", "write 1", "fsync 0", "fsync 1", "rename 0", "rename 1", "fsync 2", "unlink 0", "replace 1"]
-"""Without Linux's leases, the first unlink is an earlier step: it removes the spare file."""
+STEPS = ["open 0", "open 1", "write 0", "write 1", "fsync 0", "fsync 1", "rename 0", "rename 1", "fsync 2", "unlink 0", "unlink 1"]
 
 
 def arm(monkeypatch, step, error):
@@ -259,15 +255,12 @@ def arm(monkeypatch, step, error):
 
         return call
 
-    for kind, owner in {"open": Path, "rename": Path, "replace": Path, "unlink": Path, "fsync": os, "write": os}.items():
+    for kind, owner in {"open": Path, "rename": Path, "unlink": Path, "fsync": os, "write": os}.items():
         monkeypatch.setattr(owner, kind, around(kind, getattr(owner, kind)))
 
 
-@pytest.mark.parametrize("spare", [pytest.param(0, id="new file"), 10, 100_000])
-@pytest.mark.parametrize("step", [pytest.param(step, marks=[pytest.mark.linux] * (step == "unlink 0")) for step in STEPS])
-def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, monkeypatch, step, spare):
-    if spare:
-        (folder / SPARE).write_bytes(b"x" * spare)
+@pytest.mark.parametrize("step", STEPS)
+def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, monkeypatch, step):
     with monkeypatch.context() as patch:
         arm(patch, step, Crash())
         with pytest.raises(Crash):
@@ -282,35 +275,6 @@ def test_crash_before_any_step_leaves_a_version_to_load(filled, folder, bodies, 
     after.create(found.version + 1, bodies.body(bodies.weights(9)), {})
     assert after.newest().path.read_bytes() == bodies.weights(9)
     assert len(names(folder)) == 6
-
-
-@pytest.mark.linux
-def test_a_pruned_file_is_written_over_by_the_next_version(filled, folder, bodies):
-    pruned = (folder / "000000.safetensors").stat().st_ino
-    filled.create(3, bodies.body(bodies.weights(3)), {})
-    assert (folder / SPARE).stat().st_ino == pruned
-    shorter = save({"w": np.ones(3, np.float32)})
-    stored = filled.create(4, bodies.body(shorter), {})
-    assert stored.path.stat().st_ino == pruned
-    assert stored.path.read_bytes() == shorter
-    assert filled.newest().base == xxhash.xxh3_128_hexdigest(shorter)
-
-
-@pytest.mark.parametrize(
-    "hold",
-    [
-        pytest.param(lambda path: path.open("rb"), id="open elsewhere"),
-        pytest.param(lambda path: os.link(path, path.parent.parent / "model.safetensors"), id="another name"),
-    ],
-)
-def test_a_pruned_file_that_somebody_still_reads_is_left_alone(filled, folder, bodies, hold):
-    path = folder / "000000.safetensors"
-    held = hold(path) or (folder.parent / "model.safetensors").open("rb")
-    with held:
-        for number in (3, 4):
-            filled.create(number, bodies.body(bodies.weights(number)), {})
-        assert held.read() == bodies.weights(0)
-    assert filled.newest().path.read_bytes() == bodies.weights(4)
 
 
 @pytest.mark.parametrize("step", STEPS[: STEPS.index("rename 1") + 1])
