@@ -6,6 +6,8 @@ EXAMPLES  := $(VENV)/examples
 FLOWER    := $(VENV)/flower
 # The versions of flwr that fedcore/integrations/flower/versions.py accepts; the newest is last.
 FLWR_VERSIONS := 1.40 1.41 1.42
+# The version of Kubernetes in examples/eks. The long tests run on it.
+EKS_VERSION := 1.35
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
 # Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests with nodes take those.
@@ -83,9 +85,10 @@ E2E_PROCESSES ?= 0
 test-with-nodes:
 	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(E2E_PROCESSES) $(BY_FILE) $$(grep -rl --include 'test_*.py' 'mark\.e2e' tests | sort)
 
-test-long: $(VENV)/.dev optional programs examples ## Run the tests that take minutes each, with and without a Kubernetes
-	$(BIN)/python -m pytest -m long --timeout 3600
-	@for version in 1.31 1.37; do $(MAKE) --no-print-directory e2e FEDCORE_KUBERNETES=$$version || exit; done
+test-long: $(VENV)/.dev optional examples ## Run the tests that take minutes each or rarely change, with and without a Kubernetes
+	@$(MAKE) --no-print-directory programs FEDCORE_KUBERNETES=$(EKS_VERSION)
+	FEDCORE_KUBERNETES=$(EKS_VERSION) $(BIN)/python -m pytest -m long --timeout 3600
+	@for version in 1.31 $(EKS_VERSION) 1.37; do $(MAKE) --no-print-directory e2e FEDCORE_KUBERNETES=$$version || exit; done
 
 examples: $(EXAMPLES)/.done flower ## Run the templates of `fedcore init` that need further packages, and Flower apps, in environments of their own
 	$(EXAMPLES)/bin/python -m pytest -m examples --timeout 600 tests/examples
@@ -105,7 +108,7 @@ cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try thin
 cluster-down: $(VENV)/.base ## Remove that cluster and the remains of killed test runs
 	$(BIN)/python -m tests.cluster down
 
-programs: $(VENV)/.base ## Prepare the programs and images for the test cluster; the first time takes 20 minutes
+programs: $(VENV)/.base ## Prepare the programs and images for the test cluster; the first time takes 10 minutes
 	$(BIN)/python -m tests.cluster build
 
 images: ## Build the images with buildah; REGISTRY=... PUSH=1 pushes them; TAG, BASE_IMAGE, TORCH_FROM, IMAGES change what is built

@@ -1,8 +1,10 @@
-"""Compile the cluster's programs, once per machine: Kubernetes itself, and the tools that every version of it can use.
+"""Provide the cluster's programs, once per machine: Kubernetes itself, and the tools that every version of it can use.
+
+The default version of Kubernetes comes from conda-forge. Other versions and the tools are compiled from Go modules.
 
 The result is a folder of the cache, named by a hash over its inputs. It is built under another name and renamed at the end, so it is
-neither stale nor incomplete. A file lock keeps two runs from building at once. Each of the two modules has an entry of its own, so that
-another version of Kubernetes compiles nothing else. Go's build cache has what they share.
+neither stale nor incomplete. A file lock keeps two runs from building at once. Each module has an entry of its own, so that another version
+of Kubernetes compiles nothing else. Go's build cache has what they share.
 """
 
 import fcntl
@@ -17,9 +19,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from bench.conda import install_from_conda_forge
 from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError, Unavailable
-from tests.cluster.places import COMPONENTS, REPOSITORY, cache
+from tests.cluster.places import COMPONENTS, cache
 from tests.cluster.pruning import mark_used, prune_programs
 
 BUILD_SECONDS = 3600
@@ -31,7 +34,10 @@ TOOLS = ("./coredns", "./init", "./registry", "github.com/cloudnativelabs/kube-r
 """Go packages, each compiled to a program named by its last part."""
 
 KUBERNETES = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", "kubectl")
-"""Names that the program ``kubernetes`` is called by."""
+"""The programs of Kubernetes. Compiled, they are links to one program, ``kubernetes``."""
+
+DEFAULT_VERSION = "1.34"
+DEFAULT_PACKAGES = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"]
 
 
 @dataclass(frozen=True)
@@ -53,24 +59,27 @@ class Module:
 
 
 def kubernetes_version() -> str:
-    """Return the version to test on: that of ``FEDCORE_KUBERNETES``, such as ``1.31``, else that of examples/eks/cluster.yaml."""
-    found = re.search(r'^  version: "(.+)"', (REPOSITORY / "examples/eks/cluster.yaml").read_text(), re.MULTILINE)
-    assert found, "examples/eks/cluster.yaml has no version"
-    return os.environ.get("FEDCORE_KUBERNETES") or found[1]
+    """Return the version to test on, such as ``1.31``: that of ``FEDCORE_KUBERNETES``, or else the default."""
+    return os.environ.get("FEDCORE_KUBERNETES") or DEFAULT_VERSION
 
 
-def modules() -> tuple[Module, Module]:
-    """Return the module of the tools, and that of Kubernetes.
+def tools_module() -> Module:
+    """Return the module of the tools."""
+    return Module(COMPONENTS / "tools", COMPONENTS / "tools/go.mod", TOOLS)
+
+
+def kubernetes_module() -> Module:
+    """Return the module of a version of Kubernetes other than the default.
 
     Raises
     ------
     ClusterError
-        There is no such version of Kubernetes.
+        There is no such version.
     """
     folder = COMPONENTS / "kubernetes"
     requirements = folder / f"{kubernetes_version()}.mod"
     if not requirements.exists():
-        known = ", ".join(sorted(path.stem for path in folder.glob("1.*.mod")))
+        known = ", ".join(sorted([DEFAULT_VERSION, *(path.stem for path in folder.glob("1.*.mod"))]))
         raise ClusterError(f"FEDCORE_KUBERNETES={kubernetes_version()}: the tests have {known}")
     found = re.search(r"^\s*k8s\.io/kubernetes (v(\d+)\.(\d+)\S+)", requirements.read_text(), re.MULTILINE)
     assert found, f"{requirements} does not require k8s.io/kubernetes"
@@ -79,15 +88,16 @@ def modules() -> tuple[Module, Module]:
         f"-X k8s.io/component-base/version.{name}={value}"
         for name, value in zip(("gitVersion", "gitMajor", "gitMinor"), found.groups(), strict=True)
     )
-    return (
-        Module(COMPONENTS / "tools", COMPONENTS / "tools/go.mod", TOOLS),
-        Module(folder, requirements, (".",), f"-s -w {version}"),
-    )
+    return Module(folder, requirements, (".",), f"-s -w {version}")
 
 
 def target() -> Path:
     """The folder with the programs, whether built or not."""
-    return cache() / "-".join(module.fingerprint() for module in modules())
+    if kubernetes_version() == DEFAULT_VERSION:
+        kubernetes = hashlib.sha256(repr(DEFAULT_PACKAGES).encode()).hexdigest()[:16]
+    else:
+        kubernetes = kubernetes_module().fingerprint()
+    return cache() / f"{tools_module().fingerprint()}-{kubernetes}"
 
 
 def is_built() -> bool:
@@ -101,7 +111,7 @@ def programs() -> Path:
     Raises
     ------
     Unavailable
-        They are not built and there is no Go.
+        They are not built, and Go or micromamba is missing.
     ClusterError
         The build failed.
     """
@@ -113,14 +123,26 @@ def programs() -> Path:
     with (cache() / "programs.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.is_dir():
-            compiled = [_compile(module) for module in modules()]
             with _appearing(folder) as partial:
-                for program in (program for entry in compiled for program in entry.iterdir()):
+                for program in _compile(tools_module()).iterdir():
                     os.link(program, partial / program.name)
-                for name in KUBERNETES:
-                    (partial / name).symlink_to("kubernetes")
+                _add_kubernetes(partial)
             prune_programs(cache())
     return folder
+
+
+def _add_kubernetes(folder: Path) -> None:
+    """Put the programs of Kubernetes into a folder of the cache."""
+    if kubernetes_version() != DEFAULT_VERSION:
+        os.link(_compile(kubernetes_module()) / "kubernetes", folder / "kubernetes")
+        for name in KUBERNETES:
+            (folder / name).symlink_to("kubernetes")
+        return
+    environment = install_from_conda_forge("-".join(DEFAULT_PACKAGES).replace("=", "-"), DEFAULT_PACKAGES)
+    if environment is None:
+        raise Unavailable("micromamba is not installed; install it, or set FEDCORE_KUBERNETES=1.35 to compile Kubernetes instead")
+    for name in KUBERNETES:
+        os.link(environment / "bin" / name, folder / name)
 
 
 def coscheduler() -> Path:
