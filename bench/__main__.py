@@ -85,6 +85,7 @@ def parser() -> argparse.ArgumentParser:
     against.add_argument("--rounds", type=int, default=100, help="number of rounds in each run (100)")
     against.add_argument("--of", choices=["all", "coordinator"], default="all", help="whose processor time counts (all)")
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
+    against.add_argument("--tls", action="store_true", help="use TLS")
 
     latency = benches.add_parser("latency", help="a small secure round over slow links, compared with another checkout of FedCore")
     latency.add_argument("checkout", type=Path, help="folder of the other checkout")
@@ -231,7 +232,9 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
         case "start":
             return measure_start(given.workers, repeats=given.repeats)
         case "against":
-            return measure_against(given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of)
+            return measure_against(
+                given.checkout, given.workers, given.mb, rounds=given.rounds, pairs=given.pairs, of=given.of, tls=given.tls
+            )
         case "latency":
             link = {"round_trip_ms": given.round_trip_ms, "secure": not given.plain, "policy": given.policy}
             return measure_latency(given.checkout, given.workers, given.mb, **link, rounds=given.rounds, pairs=given.pairs)

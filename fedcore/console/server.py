@@ -3,35 +3,46 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl
 
 from aiohttp import web
 
 from fedcore.console.access import HEADERS, check_access, load_secret
 from fedcore.console.pages import Pages
+from fedcore.http_server.bodies import RequestBody
+from fedcore.http_server.connection import connection_of
+from fedcore.http_server.server import HttpServer
 from fedcore.sites.steward import Steward
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from aiohttp.typedefs import Handler
+    from aiohttp.typedefs import Handler, Middleware
 
     from fedcore.console.pages import View
 
 DEFAULT_PORT = 8471
 _LOOPBACK = "127.0.0.1"
+_MAX_FORM_BYTES = 2**20
 
 
 class Console:
-    """A running console. ``url`` is its address, including the secret."""
+    """A running console. ``url`` is its address, including the secret. Raises OSError if the server cannot listen."""
 
-    def __init__(self, app: web.Application, listener: socket.socket, secret: str) -> None:
-        self.url = f"http://{_LOOPBACK}:{listener.getsockname()[1]}/{secret}/"
-        self._loop, self._stop = asyncio.new_event_loop(), asyncio.Event()
-        self._thread = threading.Thread(target=self._run, args=(app, listener), name="console", daemon=True)
+    def __init__(self, server: HttpServer, secret: str) -> None:
+        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._loop = self._runner.get_loop()
+        try:
+            self._loop.run_until_complete(server.start())
+        except OSError:
+            self._runner.close()
+            raise
+        self.url = f"{server.url}/{secret}/"
+        self._stop = asyncio.Event()
+        self._thread = threading.Thread(target=self._serve, args=(server,), name="console", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -40,13 +51,10 @@ class Console:
             self._loop.call_soon_threadsafe(self._stop.set)
             self._thread.join()
 
-    def _run(self, app: web.Application, listener: socket.socket) -> None:
-        with listener, asyncio.Runner(loop_factory=lambda: self._loop) as loop:
-            runner = web.AppRunner(app, access_log=None, shutdown_timeout=2)  # an access log would hold the secret
-            loop.run(runner.setup())
-            loop.run(web.SockSite(runner, listener).start())
-            loop.run(self._stop.wait())
-            loop.run(runner.cleanup())
+    def _serve(self, server: HttpServer) -> None:
+        with self._runner:
+            self._runner.run(self._stop.wait())
+            self._runner.run(server.close())
 
 
 def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Console:
@@ -62,40 +70,49 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
         secret = load_secret(steward.store.folder)
     except OSError as error:
         raise ValueError(f"cannot keep the console's secret in {steward.store.folder}: {error.strerror}") from None
-    return Console(_make_app(Pages(steward, policy_file.absolute(), secret), secret), _listen(port), secret)
+    pages = Pages(steward, policy_file.absolute(), secret)
+    routes = [web.route(method, path, _handler(pages, view)) for method, path, view in pages.routes()]
 
+    def listen(port: int) -> Console:
+        return Console(HttpServer(_LOOPBACK, port, routes, middlewares=[_guard(secret)], headers=HEADERS), secret)
 
-def _listen(port: int | None) -> socket.socket:
     if port is None:
-        with suppress(ValueError):
-            return _listen(DEFAULT_PORT)
+        with suppress(OSError):
+            return listen(DEFAULT_PORT)
     try:
-        return socket.create_server((_LOOPBACK, port or 0))
+        return listen(port or 0)
     except OSError as error:
         raise ValueError(f"the console cannot listen on port {port}: {error.strerror}; choose another --console-port") from None
 
 
-def _make_app(pages: Pages, secret: str) -> web.Application:
+def _guard(secret: str) -> Middleware:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        check_access(request, secret)
+        connection = connection_of(request)
+        try:
+            check_access(request, secret)
+        except web.HTTPForbidden:
+            connection.report_refusal("unauthorized")
+            raise
+        connection.authenticate()
         return await handler(request)
 
-    async def add_headers(_: web.Request, response: web.StreamResponse) -> None:
-        for name, value in HEADERS.items():
-            response.headers.setdefault(name, value)
+    return guard
 
-    def serve(view: View) -> Handler:
-        async def handle(request: web.Request) -> web.Response:
-            form = {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
-            try:
-                return await asyncio.to_thread(view, {**form, **request.match_info})  # views read files and wait for locks
-            except (ValueError, OSError) as error:
-                return pages.problem(error)
 
-        return handle
+def _handler(pages: Pages, view: View) -> Handler:
+    async def handle(request: web.Request) -> web.Response:
+        form = await _read_form(request)
+        try:
+            return await asyncio.to_thread(view, {**form, **request.match_info})  # views read files and wait for locks
+        except (ValueError, OSError) as error:
+            return pages.problem(error)
 
-    app = web.Application(middlewares=[guard])
-    app.on_response_prepare.append(add_headers)
-    app.add_routes([web.route(method, path, serve(view)) for method, path, view in pages.routes()])
-    return app
+    return handle
+
+
+async def _read_form(request: web.Request) -> dict[str, str]:
+    if not request.body_exists:
+        return {}
+    body = await RequestBody(request).read_all(_MAX_FORM_BYTES)
+    return dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))

@@ -13,13 +13,15 @@ import json
 import math
 import re
 from collections import deque
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from datetime import UTC, datetime
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
+from aiohttp import web
+
 from fedcore._util.text import count, metric_value
-from fedcore.coordinator.server.application import HttpPage, PageRequest, Routes
+from fedcore.http_server.connection import connection_of
 from fedcore.protocol.events import (
     Event,
     RoundClosed,
@@ -101,11 +103,12 @@ class LivePage:
         self._outcome_sent = asyncio.Event()
         """Set once a viewer has received the job's outcome."""
         self._html = _read_page()
+        self._headers = _page_headers(self._html)
 
     @property
-    def routes(self) -> Routes:
+    def routes(self) -> list[web.RouteDef]:
         """Return the routes of the page and its resources."""
-        return {"/": self.page, "/news": self.news}
+        return [web.get("/", self.page), web.get("/news", self.news)]
 
     def event(self, event: Event) -> None:
         """Handle a job event or a notice from the supervisor."""
@@ -137,15 +140,23 @@ class LivePage:
         if (found := describe_incident(event)) is not None:
             self._messages.append((format_time(event.time), found[1]))
 
-    async def page(self, _request: PageRequest) -> HttpPage:
+    async def page(self, _request: web.Request) -> web.Response:
         """Serve ``/``."""
-        return self._html
+        return web.Response(text=self._html, content_type="text/html", headers=self._headers)
 
-    async def news(self, _request: PageRequest) -> HttpPage:
-        """Serve ``/news`` as a stream of server-sent events."""
-        return HttpPage("text/event-stream", b"", headers={"Cache-Control": "no-store"}, stream=self._changes())
+    async def news(self, request: web.Request) -> web.StreamResponse:
+        """Serve ``/news`` as a stream of server-sent events, until the client or the server closes the connection."""
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
+        await response.prepare(request)
+        if request.method == "HEAD":
+            return response
+        async with aclosing(self.changes()) as changes:
+            with connection_of(request).watched():
+                async for change in changes:
+                    await response.write(change)
+        return response
 
-    async def _changes(self) -> AsyncGenerator[bytes]:
+    async def changes(self) -> AsyncGenerator[bytes]:
         """Yield the job's state, then its changes at most once a second. The end of the job is sent immediately."""
         known: dict[str, Any] = {}
         loop = asyncio.get_running_loop()
@@ -295,9 +306,12 @@ def thinned(points: Sequence[Any], limit: int) -> Sequence[Any]:
     return points[::-1][:: max(step, 1)][::-1]
 
 
-def _read_page() -> HttpPage:
-    """Read the page and build a content security policy that allows only its own script and style, and same-origin requests."""
-    html = (files("fedcore.coordinator") / "live_page.html").read_text("utf-8").replace("VERSION", build_version())
+def _read_page() -> str:
+    return (files("fedcore.coordinator") / "live_page.html").read_text("utf-8").replace("VERSION", build_version())
+
+
+def _page_headers(html: str) -> dict[str, str]:
+    """Return the page's headers. Their content security policy allows only its own script and style, and same-origin requests."""
     hashes = {}
     for kind in ("script", "style"):
         found = re.search(rf"<{kind}>(.*?)</{kind}>", html, re.DOTALL)
@@ -307,5 +321,9 @@ def _read_page() -> HttpPage:
         *("default-src 'none'", f"script-src {hashes['script']}", f"style-src {hashes['style']}", "connect-src 'self'", "img-src data:"),
         *("base-uri 'none'", "form-action 'none'", "frame-ancestors 'none'"),
     ]
-    headers = {"Content-Security-Policy": "; ".join(policy), "X-Content-Type-Options": "nosniff", "Referrer-Policy": "no-referrer"}
-    return HttpPage("text/html; charset=utf-8", html.encode(), headers={**headers, "Cache-Control": "no-store"})
+    return {
+        "Content-Security-Policy": "; ".join(policy),
+        "X-Content-Type-Options": "nosniff",
+        "Referrer-Policy": "no-referrer",
+        "Cache-Control": "no-store",
+    }

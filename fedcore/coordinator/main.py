@@ -6,7 +6,6 @@ import asyncio
 import errno
 import json
 import os
-import resource
 import secrets
 import signal
 import sys
@@ -14,6 +13,8 @@ import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
 
 from fedcore._util.files.fingerprint import fingerprint, hash_file
 from fedcore._util.files.sync import write_atomically
@@ -32,9 +33,10 @@ from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
-from fedcore.coordinator.server.application import HttpPage
-from fedcore.coordinator.server.server import HttpServer
+from fedcore.coordinator.server.limits import Limits
+from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.viewers import Viewers
+from fedcore.coordinator.server.xmlrpc import RpcEndpoint
 from fedcore.coordinator.site_api import SiteApi
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
 from fedcore.coordinator.storage.event_log import EventLog, append_missing_events
@@ -44,6 +46,8 @@ from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.messages import JobEnd
+from fedcore.http_server.limits import raise_file_limit
+from fedcore.http_server.server import HttpServer
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_create_key
 from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, RolledBack, RunStarted, SpecChanged
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
@@ -73,7 +77,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.config import CoordinatorOptions
-    from fedcore.coordinator.server.application import PageRequest, Routes, WebView
+    from fedcore.coordinator.server.application import WebView
     from fedcore.coordinator.server.tls import ServerCertificate
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.spool import Upload
@@ -125,17 +129,6 @@ def run(options: CoordinatorOptions, make_view: MakeView | None = None) -> int:
         return _refuse(options, str(error))
     finally:
         os.close(lock)
-
-
-def raise_file_limit() -> None:
-    """Raise the limit of open files, which is often 1,024: each worker has up to two connections."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (65_536, 10_240):  # macOS reports no hard limit, but may refuse more than its OPEN_MAX
-        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        with suppress(ValueError, OSError):
-            if soft != resource.RLIM_INFINITY and soft < limit:
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-            return
 
 
 def _refuse(options: CoordinatorOptions, message: str, reason: str = "InvalidJob", exit_code: int = EXIT_USAGE) -> int:
@@ -489,12 +482,11 @@ class Coordinator:
         tls = None if self._certificate is None else self._certificate.context
         promises = options.results_seconds > 0
         self._sites = SiteApi(runtime, self._input.job.name, options.run_dir, options.project_archive, promises_results=promises)
-        server = HttpServer(options.host, options.port, Api(runtime, self._token_key, self._sites), tls=tls)
-        exposition = MetricsPage(runtime, self._input.job.name, tls=self._certificate is not None, trackers=self._trackers)
-        routes: Routes = {"/metrics": exposition.page, "/progress": self._progress, "/healthz": self._healthz, "/readyz": self._readyz}
-        if self._view is not None:
-            routes = {**routes, **{path: Viewers(self._viewer_token).admit(route) for path, route in self._view.routes.items()}}
-        metrics = HttpServer(options.metrics_host, options.metrics_port, routes=routes)
+        api = Api(runtime, self._token_key, self._sites)
+        limits = Limits()
+        routes = [*RpcEndpoint(api, limits).routes(), *TransferEndpoint(api, limits).routes()]
+        server = HttpServer(options.host, options.port, routes, limits=limits, tls=tls, on_refusal=api.refused)
+        metrics = HttpServer(options.metrics_host, options.metrics_port, self._monitoring_routes(runtime))
         for each, flag, port in ((server, "--port", options.port), (metrics, "--metrics-port", options.metrics_port)):
             try:
                 await each.start()
@@ -504,6 +496,19 @@ class Coordinator:
                 why = "in use; choose another one, or 0 for any free port" if error.errno == errno.EADDRINUSE else error.strerror
                 raise StartupError(f"{flag}: {host_port(each.host, port)} is {why}") from None
         return server, metrics
+
+    def _monitoring_routes(self, runtime: Runtime) -> list[web.RouteDef]:
+        exposition = MetricsPage(runtime, self._input.job.name, tls=self._certificate is not None, trackers=self._trackers)
+        routes = [
+            web.get("/metrics", exposition.page),
+            web.get("/progress", self._progress),
+            web.get("/healthz", self._healthz),
+            web.get("/readyz", self._readyz),
+        ]
+        if self._view is not None:
+            viewers = Viewers(self._viewer_token)
+            routes += [web.get(route.path, viewers.admit(route.handler)) for route in self._view.routes]
+        return routes
 
     def _announce(self, runtime: Runtime, resumed: StoredVersion | None, server: HttpServer, metrics: HttpServer) -> None:
         version = resumed.version if resumed else None
@@ -569,13 +574,14 @@ class Coordinator:
             loop.add_reader(lifeline, read_lifeline)
         return stopped
 
-    async def _progress(self, _request: PageRequest) -> HttpPage:
+    async def _progress(self, _request: web.Request) -> web.Response:
         assert self._runtime is not None
-        return HttpPage("application/json", self._runtime.progress().model_dump_json(by_alias=True).encode())
+        return web.json_response(text=self._runtime.progress().model_dump_json(by_alias=True))
 
-    async def _healthz(self, _request: PageRequest) -> HttpPage:
-        alive = time.monotonic() - self._ticked < 30
-        return HttpPage("text/plain", b"ok\n") if alive else HttpPage("text/plain", b"the event loop has been blocked for 30 s\n", 503)
+    async def _healthz(self, _request: web.Request) -> web.Response:
+        if time.monotonic() - self._ticked >= 30:
+            return web.Response(status=503, text="the event loop has been blocked for 30 s\n")
+        return web.Response(text="ok\n")
 
-    async def _readyz(self, _request: PageRequest) -> HttpPage:
-        return HttpPage("text/plain", b"ok\n")
+    async def _readyz(self, _request: web.Request) -> web.Response:
+        return web.Response(text="ok\n")

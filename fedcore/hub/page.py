@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from fedcore.coordinator.server.application import PageRequest
 from fedcore.coordinator.server.viewers import is_local
+from fedcore.http_server.connection import connection_of
 from fedcore.hub.overview import read_overview
 from fedcore.hub.proxy import forward
 from fedcore.protocol.run_files import REPORT
@@ -39,12 +39,9 @@ class HubPage:
         environment = Environment(loader=PackageLoader("fedcore.hub"), autoescape=True, undefined=StrictUndefined, trim_blocks=True)
         self._template = environment.get_template("page.html.j2")
 
-    def application(self) -> web.Application:
-        """Return the routes."""
-        app = web.Application(middlewares=[_only_local])
-        app.router.add_get("/", self._overview)
-        app.router.add_get("/jobs/{job}/{rest:(?:news)?}", self._job)
-        return app
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes, which `only_local` has to guard."""
+        return [web.get("/", self._overview), web.get("/jobs/{job}/{rest:(?:news)?}", self._job)]
 
     async def _overview(self, _request: web.Request) -> web.Response:
         jobs = sorted(
@@ -71,7 +68,9 @@ class HubPage:
 
 
 @web.middleware
-async def _only_local(request: web.Request, handler: Handler) -> web.StreamResponse:
-    if not is_local(PageRequest({"host": request.headers.get("Host", "")}, peer=request.remote or "")):
+async def only_local(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse requests from other machines."""
+    if not is_local(request):
         raise web.HTTPForbidden(text="Open this page on the hub's machine, or through an SSH tunnel, as http://127.0.0.1:PORT/.\n")
+    connection_of(request).authenticate()
     return await handler(request)

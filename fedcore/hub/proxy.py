@@ -1,4 +1,4 @@
-"""Stream a request to a coordinator on loopback, and its response back. The coordinator authenticates it and enforces all limits."""
+"""Stream a request to a coordinator on loopback, and its response back. The coordinator authenticates it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 from aiohttp import ClientError, ClientSession, ClientTimeout, DummyCookieJar, TCPConnector, web
+
+from fedcore.http_server.bodies import RequestBody, write_body
+from fedcore.http_server.connection import connection_of
+from fedcore.http_server.server import AUTHENTICATED_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,26 +33,27 @@ async def forward(session: ClientSession, request: web.Request, url: str | None)
     unavailable = web.Response(status=HTTPStatus.SERVICE_UNAVAILABLE, text="This job is not running at the moment.\n")
     if url is None:
         return unavailable
+    connection = connection_of(request)
+    body = RequestBody(request).chunks() if request.body_exists else None
+    headers = _end_to_end(request.headers)
     response = web.StreamResponse()
     try:
-        async with session.request(
-            request.method,
-            url,
-            params=request.query,
-            headers=_end_to_end(request.headers),
-            data=request.content if request.body_exists else None,
-            allow_redirects=False,
-        ) as upstream:
-            response.set_status(upstream.status)
-            response.headers.update(_end_to_end(upstream.headers))
-            await response.prepare(request)
-            async for chunk in upstream.content.iter_any():
-                await response.write(chunk)
+        # If the client disconnects, so does the hub. The coordinator then keeps a partial upload, or ends a long poll.
+        with connection.watched():
+            async with session.request(
+                request.method, url, params=request.query, headers=headers, data=body, allow_redirects=False
+            ) as upstream:
+                if AUTHENTICATED_HEADER in upstream.headers:
+                    connection.authenticate()
+                response.set_status(upstream.status)
+                response.headers.update(_end_to_end(upstream.headers))
+                await response.prepare(request)
+                async for chunk in upstream.content.iter_any():
+                    await write_body(response, chunk)
     except (ClientError, OSError):
         if not response.prepared:
             return unavailable
-        if request.transport is not None:
-            request.transport.abort()  # the body is incomplete
+        connection.abort()  # the body is incomplete
     return response
 
 

@@ -9,16 +9,17 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from aiohttp import ClientError, ClientTimeout, web
+from aiohttp import ClientError, ClientTimeout
 
 from fedcore._util.process.addresses import ALL_INTERFACES, host_port
 from fedcore._util.process.log import log_event
 from fedcore._util.process.options import is_loopback
 from fedcore.coordinator.errors import ServerCertificateError
-from fedcore.coordinator.main import raise_file_limit
 from fedcore.coordinator.server.tls import ServerCertificate
+from fedcore.http_server.limits import raise_file_limit
+from fedcore.http_server.server import HttpServer
 from fedcore.hub.directory import HubDirectory
-from fedcore.hub.page import HubPage
+from fedcore.hub.page import HubPage, only_local
 from fedcore.hub.proxy import open_session
 from fedcore.hub.runner import HubRunner
 from fedcore.hub.site_api import SitePort
@@ -27,7 +28,6 @@ from fedcore.protocol.progress import Progress
 from fedcore.reporting.run_directory import RunDirectoryLockedError, lock_run_dir, name_process
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import AsyncIterator
     from pathlib import Path
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 _STEP_SECONDS = 0.25
 _PROGRESS_SECONDS = 5.0
-_IDLE_SECONDS = 75.0
 
 
 def serve(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> None:
@@ -86,25 +85,21 @@ async def open_hub(path: Path, host: str | None = None, port: int | None = None,
         runner.page = f"http://{LOOPBACK}:{page.port}/"
         runner.step()  # first, because a site takes a job that is not offered as withdrawn
         session = await stack.enter_async_context(open_session())
-        await _listen(stack, SitePort(runner, session).application(), host or ALL_INTERFACES, port or address.port or 443, tls)
-        await _listen(stack, HubPage(runner, session).application(), LOOPBACK, page.port)
+        site_routes = SitePort(runner, session).routes()
+        await _start(stack, HttpServer(host or ALL_INTERFACES, port or address.port or 443, site_routes, tls=tls))
+        await _start(stack, HttpServer(LOOPBACK, page.port, HubPage(runner, session).routes(), middlewares=[only_local]))
         stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)
         name_process(directory.path)
         yield runner
 
 
-async def _listen(stack: AsyncExitStack, app: web.Application, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
-    # Cancelling a handler closes its connection to the coordinator, which then keeps a partial upload or ends a long poll.
-    server = web.AppRunner(
-        app, access_log=None, handler_cancellation=True, auto_decompress=False, keepalive_timeout=_IDLE_SECONDS, shutdown_timeout=0.1
-    )
-    await server.setup()
-    stack.push_async_callback(server.cleanup)
+async def _start(stack: AsyncExitStack, server: HttpServer) -> None:
+    stack.push_async_callback(server.close)
     try:
-        await web.TCPSite(server, None if host == ALL_INTERFACES else host, port, ssl_context=tls).start()
+        await server.start()
     except OSError as error:
         advice = "free that port, or pass the --host and --port to which the hub's address is forwarded"
-        raise ValueError(f"cannot listen on {host_port(host, port)}: {error.strerror or error}; {advice}") from None
+        raise ValueError(f"cannot listen on {host_port(server.host, server.port)}: {error.strerror or error}; {advice}") from None
 
 
 async def _read_progress(runner: HubRunner, session: ClientSession) -> None:

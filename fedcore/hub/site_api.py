@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +9,8 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from fedcore._util.process.log import log_repeated
+from fedcore.http_server.bodies import RequestBody, send_response
+from fedcore.http_server.connection import connection_of
 from fedcore.hub.proxy import forward
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_key
@@ -21,12 +22,12 @@ from fedcore.sites.offers import SiteReport, sign_offers, sign_results
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
+    from fedcore.http_server.connection import ClientConnection
     from fedcore.hub.runner import HubRunner, ServedJob
     from fedcore.protocol.xmlrpc import MethodCall
 
 _MAX_CALL_BYTES = 2 * 2**20
 """A site may report on a thousand jobs."""
-_CALL_SECONDS = 60.0
 
 
 class SitePort:
@@ -36,27 +37,26 @@ class SitePort:
         self._runner, self._session = runner, session
         self._challenger = Challenger(read_key(runner.directory.token_key))
 
-    def application(self) -> web.Application:
+    def routes(self) -> list[web.RouteDef]:
         """Return the routes."""
-        app = web.Application(client_max_size=_MAX_CALL_BYTES)
-        app.router.add_post(HUB_PATH + RPC_PATH, self._serve)
-        app.router.add_post("/jobs/{job}" + HUB_PATH + RPC_PATH, self._serve)
-        app.router.add_route("*", "/jobs/{job}/{rest:[A-Za-z0-9/._-]+}", self._forward)
-        return app
+        return [
+            web.post(HUB_PATH + RPC_PATH, self._serve),
+            web.post("/jobs/{job}" + HUB_PATH + RPC_PATH, self._serve),
+            web.route("*", "/jobs/{job}/{rest:[A-Za-z0-9/._-]+}", self._forward),
+        ]
 
     async def _forward(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info["job"])
         listening = job and job.process and job.process.listening
         return await forward(self._session, request, f"{listening.url}/{request.match_info['rest']}" if listening else None)
 
-    async def _serve(self, request: web.Request) -> web.Response:
+    async def _serve(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info.get("job", ""))
         if job is None and "job" in request.match_info:
             raise web.HTTPNotFound
+        call_text = await RequestBody(request).read_all(_MAX_CALL_BYTES)
         try:
-            async with asyncio.timeout(_CALL_SECONDS):
-                call = parse_call(await request.read())
-            body = encode_response(self._call(call, job))
+            body = encode_response(self._call(parse_call(call_text), job, connection_of(request)))
         except RpcFaultError as fault:
             body = encode_fault(fault.code, fault.message)
         except (InvalidXmlError, ValidationError) as error:
@@ -64,38 +64,39 @@ class SitePort:
         except OSError as error:
             log_repeated("call_failed", "hub", error=repr(error))
             body = encode_fault(FaultCode.BUSY, "the hub cannot answer at the moment")
-        return web.Response(body=body, content_type="text/xml")
+        return await send_response(request, body, "text/xml")
 
-    def _call(self, call: MethodCall, job: ServedJob | None) -> Any:
+    def _call(self, call: MethodCall, job: ServedJob | None, connection: ClientConnection) -> Any:
         challenger = self._challenger if job is None else job.challenger
         match call.method, call.params:
             case "fedcore.challenge", [str(question)]:
                 return asdict(challenger.challenge(question))
             case "fedcore.jobs", [str(token), dict(report)] if job is None:
-                site = self._identify(challenger, token)
+                site = self._identify(challenger, token, connection)
                 return sign_offers(challenger, token, self._runner.answer(site, SiteReport.model_validate(report)))
             case "fedcore.project", [str(token)] if job is not None:
-                if self._identify(challenger, token) not in {site.name for site in job.parsed.spec.workers.sites}:
+                if self._identify(challenger, token, connection) not in {site.name for site in job.parsed.spec.workers.sites}:
                     raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name this site")
                 if job.request.project is None:
                     raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
                 return job.folder.archive.read_bytes()
             case "fedcore.results", [str(token)] if job is not None:
-                site = self._identify(challenger, token)
+                site = self._identify(challenger, token, connection)
                 if not job.status.has_ended:
                     raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
                 if site not in job.status.participants:
                     raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
                 return sign_results(challenger, token, job.folder.site_results.read_bytes())
             case "fedcore.model", [str(token), int(index), int(part)] if job is not None:
-                return self._runner.sign_model(job, self._identify(challenger, token), token, index, part)
+                return self._runner.sign_model(job, self._identify(challenger, token, connection), token, index, part)
             case _:
                 raise RpcFaultError(FaultCode.BAD_REQUEST, "this is a hub: a site can only fetch its offers, their code and their results")
 
-    def _identify(self, challenger: Challenger, token: str) -> str:
+    def _identify(self, challenger: Challenger, token: str, connection: ClientConnection) -> str:
         name = token.partition("/")[2].partition("/")[0]
         if not challenger.asks(token, name, self._runner.federation.keys.get(name)):
-            log_repeated("site_refused", name if name in self._runner.federation.sites else "unknown")
+            log_repeated("site_refused", name if name in self._runner.federation.sites else "unknown", address=connection.address)
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "no site with this name and key is known here; ask the organizer")
         challenger.accept(token)
+        connection.authenticate()
         return name

@@ -7,10 +7,10 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.coordinator.live_page import LivePage, thinned
-from fedcore.coordinator.server.application import PageRequest
 from fedcore.spec import Spec
 from support.events import START, make_event
 
@@ -100,7 +100,7 @@ def test_the_end_is_explained_with_what_to_do_and_where_the_results_are(engine, 
 def test_a_viewer_gets_everything_then_changes_and_the_end_at_once(engine):
     async def follow():
         page = LivePage(engine, "demo", Path("runs/demo"))
-        changes = (await page.news(PageRequest())).stream
+        changes = page.changes()
         assert message(await anext(changes)).keys() == page.content(START, 0.0).keys(), "it replaces all that an earlier job has left"
         following = asyncio.create_task(anext(changes))
         await asyncio.sleep(0)
@@ -125,7 +125,7 @@ def message(event):
 
 
 def test_a_browser_may_run_only_the_pages_own_script_and_ask_only_its_server(engine):
-    page = asyncio.run(LivePage(engine, "demo", Path("runs/demo")).page(PageRequest()))
+    page = asyncio.run(LivePage(engine, "demo", Path("runs/demo")).page(make_mocked_request("GET", "/")))
     policy = page.headers["Content-Security-Policy"]
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import threading
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -13,6 +13,7 @@ import pytest
 from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
+from fedcore.http_server import limits
 from fedcore.hub import runner as runner_module
 from fedcore.hub.server import open_hub
 from fedcore.hub.snapshot import add_job
@@ -140,6 +141,19 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
     assert "<b>b</b> has yet to approve" in page
     assert "&lt;script&gt;Not now" in page
     assert "study" not in hub.page(Host="rebound.example.org")
+
+
+@pytest.fixture
+def few_strangers(monkeypatch):
+    monkeypatch.setattr(limits, "_MAX_UNAUTHENTICATED", 4)
+
+
+def test_strangers_cannot_lock_a_site_out(few_strangers, hub):
+    address = urlsplit(hub.federation.invitation.address)
+    with ExitStack() as stack:
+        strangers = [stack.enter_context(socket.create_connection((address.hostname, address.port), timeout=5)) for _ in range(12)]
+        assert all(stranger.recv(1) == b"" for stranger in strangers[:8])
+        assert hub.poll("a")
 
 
 def test_a_port_in_use_is_named(fedcore):

@@ -11,11 +11,14 @@ import ssl
 import threading
 import time
 
+from aiohttp import web
+
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.coordinator.server.application import HttpPage, ModelFile, UploadRefusal
-from fedcore.coordinator.server.connection import clear_tls_errors
-from fedcore.coordinator.server.server import HttpServer
+from fedcore.coordinator.server.application import ModelFile, UploadRefusal
 from fedcore.coordinator.server.tls import ServerCertificate
+from fedcore.coordinator.server.transfers import TransferEndpoint
+from fedcore.coordinator.server.xmlrpc import RpcEndpoint
+from fedcore.http_server.server import HttpServer
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode, UploadReply
 
@@ -28,9 +31,6 @@ class Incoming:
     def __init__(self, app):
         self.app = app
         self.size = 0
-
-    def room(self, size):
-        return None
 
     def write(self, piece):
         if self.app.spoil:
@@ -64,6 +64,8 @@ class App:
         match method:
             case "fedcore.register":
                 return {"session": SESSION}
+            case "fedcore.challenge":
+                return {"nonce": "n"}
             case "fedcore.next_task":
                 self.parked += 1
                 try:
@@ -121,8 +123,14 @@ class App:
         self.refusals.append(reason)
 
 
-async def healthz(headers):
-    return HttpPage("text/plain", b"ok\n")
+async def healthz(request):
+    return web.Response(text="ok\n")
+
+
+def clear_tls_errors():
+    """Empty this thread's OpenSSL error queue, as rejecting a cipher list does (findings/python-tls-stale-error.sh)."""
+    with contextlib.suppress(ssl.SSLError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers("no such cipher")
 
 
 class Running:
@@ -133,7 +141,10 @@ class Running:
         self.asking = None if files is None else files.asking()
         tls = None if files is None else ServerCertificate(files.cert, files.key).context
         self.loop = asyncio.new_event_loop()
-        self.server = HttpServer(host, 0, self.app, limits, routes={"/healthz": healthz}, tls=tls)
+        self.rpc = RpcEndpoint(self.app, limits)
+        self.transfers = TransferEndpoint(self.app, limits)
+        routes = [*self.rpc.routes(), *self.transfers.routes(), web.get("/healthz", healthz)]
+        self.server = HttpServer(host, 0, routes, limits=limits, tls=tls, on_refusal=self.app.refused)
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()
         self.run(self.server.start())
@@ -146,15 +157,16 @@ class Running:
     def release(self):
         self.loop.call_soon_threadsafe(self.app.release.set)
 
-    def close(self, drain_seconds=0.0):
-        self.run(self.server.close(drain_seconds))
+    def close(self):
+        self.run(self.server.close())
+        self.run(self.loop.shutdown_default_executor())
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join()
         self.loop.close()
 
-    def reach(self):
+    def reach(self, source="127.0.0.1"):
         """Connect, and no more."""
-        return socket.create_connection(("127.0.0.1", self.port), timeout=20)
+        return socket.create_connection(("127.0.0.1", self.port), timeout=20, source_address=(source, 0))
 
     def connect(self):
         sock = self.reach()
@@ -205,7 +217,7 @@ class Client:
         except BrokenPipeError:  # OpenSSL answers the end of the connection with an alert, and Python 3.13 reports that it failed
             line = b""
         if not line:
-            clear_tls_errors(self.sock)
+            clear_tls_errors()
             return None
         status = int(line.split()[1])
         headers = {}

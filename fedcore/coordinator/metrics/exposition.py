@@ -20,18 +20,18 @@ from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import READ_COUNTERS
 from fedcore.coordinator.metrics.gauges import WorkerSelection, job_series, read_workers, worker_series
 from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
-from fedcore.coordinator.server.application import HttpPage
+from fedcore.http_server.bodies import send_response
 from fedcore.reporting.trackers import Trackers
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from aiohttp import web
     from prometheus_client.core import Metric as Family
 
     from fedcore.coordinator.metrics.gauges import Series
     from fedcore.coordinator.runtime import Runtime
-    from fedcore.coordinator.server.application import PageRequest
 
 
 _READ = tuple(metric for metric in m.CATALOGUE if metric.kind is Kind.GAUGE or metric in READ_COUNTERS)
@@ -61,27 +61,27 @@ class MetricsPage:
         self._trackers = trackers or Trackers()
         self._selection = WorkerSelection()
 
-    async def page(self, request: PageRequest) -> HttpPage:
+    async def page(self, request: web.Request) -> web.StreamResponse:
         """Handle a scrape."""
-        headers = request.headers
-        scrapes, began = self._runtime.scrapes, time.monotonic()
+        began = time.monotonic()
+        scrapes = self._runtime.scrapes
         scrapes.begun()
-        final = self._runtime.engine.end is not None
-        read = _Snapshot(list(self._series()), self._runtime.counters.registry, self._job)
-        encode, content_type = _encoder(headers.get("accept", ""))
-        compress = gzip_accepted(headers.get("accept-encoding", ""))
+        is_final = self._runtime.engine.end is not None
+        snapshot = self.snapshot()
+        encode, content_type = _encoder(request.headers.get("Accept", ""))
+        body = await asyncio.to_thread(encode, snapshot)
+        headers = {}
+        if gzip_accepted(request.headers.get("Accept-Encoding", "")):
+            body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
+            headers["Content-Encoding"] = "gzip"
+        response = await send_response(request, body, content_type, headers=headers)
+        if request.method == "GET":
+            scrapes.answered(final=is_final, spare_seconds=seconds_to_spare(request.headers, time.monotonic() - began))
+        return response
 
-        def render() -> bytes:
-            text = encode(read)
-            return gzip.compress(text, _GZIP_LEVEL) if compress else text
-
-        body = await asyncio.get_running_loop().run_in_executor(None, render)
-        more = {"Content-Encoding": "gzip"} if compress else {}
-
-        def answered() -> None:
-            scrapes.answered(final=final, spare_seconds=seconds_to_spare(headers, time.monotonic() - began))
-
-        return HttpPage(content_type, body, headers=more, answered=answered)
+    def snapshot(self) -> Collector:
+        """Return the metrics as they are now."""
+        return _Snapshot(list(self._series()), self._runtime.counters.registry, self._job)
 
     def _series(self) -> Iterator[Series]:
         runtime = self._runtime

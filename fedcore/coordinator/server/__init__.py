@@ -1,5 +1,4 @@
-"""The coordinator's HTTP server: connections, XML-RPC calls, transfers, limits and TLS.
+"""The coordinator's routes for `fedcore.http_server`: XML-RPC calls and transfers, with their limits, and its TLS certificate.
 
-It knows nothing about rounds. Read `application`, its interface to the rest of the coordinator, and then `server`, which routes requests to
-`xmlrpc` and `transfers`.
+They know nothing about rounds. Read `application`, their interface to the rest of the coordinator, and then `xmlrpc` and `transfers`.
 """

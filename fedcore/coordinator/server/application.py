@@ -1,49 +1,22 @@
-"""The interface between the HTTP server and the application behind it. Only the application knows rounds and workers."""
+"""The interface between the routes and the application behind them. Only the application knows rounds and workers."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from aiohttp import web
 
     from fedcore.coordinator.storage.spool import IncomingUpload
     from fedcore.protocol.events import Event
     from fedcore.protocol.messages import NextReply, NextRequest, UploadReply
 
 
-@dataclass(frozen=True, slots=True)
-class HttpPage:
-    """The response to a GET outside the protocol, such as ``/metrics``."""
-
-    content_type: str
-    body: bytes
-    status: int = 200
-    headers: Mapping[str, str] = field(default_factory=dict)
-    answered: Callable[[], object] | None = None
-    """Called when the last byte has been sent."""
-    stream: AsyncGenerator[bytes] | None = None
-    """Alternative to ``body``: chunks that are streamed until the client or the server closes the connection."""
-
-
-@dataclass(frozen=True, slots=True)
-class PageRequest:
-    """A GET outside the protocol."""
-
-    headers: Mapping[str, str] = field(default_factory=dict)
-    """Names in lower case."""
-    query: str = ""
-    """The query string."""
-    peer: str = ""
-    """IP address of the client."""
-
-
-Route: TypeAlias = Callable[[PageRequest], Awaitable[HttpPage]]
-"""Handles a GET. Runs in the event loop's thread."""
-Routes: TypeAlias = Mapping[str, Route]
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
 """A context that the application enters while it waits for a result. Inside it, the call is cancelled if the client disconnects."""
 
@@ -52,7 +25,7 @@ class WebView(Protocol):
     """A view of the job for browsers."""
 
     @property
-    def routes(self) -> Routes:
+    def routes(self) -> list[web.RouteDef]:
         """Its pages."""
 
     def event(self, event: Event) -> None:
@@ -153,10 +126,3 @@ class Application(Protocol):
 
     def answered(self, method: str, code: str, seconds: float) -> None:
         """Count a handled request; see `METHOD_LABELS` and `RPC_CODES` in `fedcore.protocol.methods`."""
-
-    def refused(self, reason: str) -> None:
-        """Count a refused request.
-
-        Reasons: unauthorized, certificate (the TLS handshake failed), too_large, no_length, gzip, bad_xml, unknown_method, stalled,
-        incomplete, busy, damaged (wrong checksum).
-        """

@@ -1,54 +1,27 @@
-"""The server's limits: rates, sizes, times and concurrent transfers. The defaults are sized for a thousand workers."""
+"""The coordinator's limits on calls and concurrent transfers. The defaults are sized for a thousand workers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedcore.coordinator.errors import HttpError
-from fedcore.protocol.messages import INLINE_LIMIT_BYTES, SLOWEST_BYTES_PER_SECOND
+from fedcore.http_server.errors import HttpError
+from fedcore.http_server.limits import HttpLimits
+from fedcore.protocol.messages import INLINE_LIMIT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
 
-RESERVED_DESCRIPTORS = 256
-"""File descriptors reserved for files, the spool and the metrics port."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MinimumRate:
-    """Minimum average rate of a transfer, after a grace period at its start.
+class Limits(HttpLimits):
+    """Limits of the port for workers."""
 
-    It applies to the whole body and to each chunk, so that a transfer that was fast may not stall for long.
-    """
-
-    bytes_per_second: float = SLOWEST_BYTES_PER_SECOND
-    grace_seconds: float = 10.0
-
-    def deadline(self, started: float, moved: int) -> float:
-        """Return the deadline for the next byte of a transfer that began at ``started`` and has moved ``moved`` bytes so far."""
-        return started + self.grace_seconds + moved / self.bytes_per_second
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
-    """Limits of one server."""
-
-    pace: MinimumRate = MinimumRate()
-    head_seconds: float = 10.0
-    """Timeout for the request headers. On a new connection, it starts when the connection opens."""
-    head_bytes: int = 32 * 1024
-    idle_seconds: float = 300.0
-    """Idle timeout between requests for authenticated clients. Other clients get ``head_seconds``."""
     early_bytes: int = 64 * 1024
     """A call's credential must appear within this many bytes."""
-    anonymous_bytes: int = 32 * 2**20
-    """Memory for all calls whose credential has not been seen yet."""
     rpc_bytes: int = 2**20
     """Maximum size of a call, except ``fedcore.submit`` with a valid session."""
     inline_bytes: int = INLINE_LIMIT_BYTES
@@ -58,30 +31,10 @@ class Limits:
     in memory.
     """
     upload_slots: int = 8
-    """Concurrent uploads, each in a thread. More threads than cores gain nothing on a fast network; a waiting upload takes no memory."""
+    """Concurrent uploads. More gain nothing on a fast network, and a waiting upload takes almost no memory."""
     download_slots: int = 8
     queue_seconds: float = 60.0
     """Maximum wait for a slot, after which the client is asked to retry."""
-    linger_seconds: float = 2.0
-    """How long to discard the rest of a refused body, so that the client can read the response."""
-    linger_bytes: int = 64 * 2**20
-    backlog: int = 1024
-    max_connections: int | None = None
-    """None: the process's limit of open files, minus a reserve."""
-
-    @property
-    def connections(self) -> int:
-        """Concurrent connections."""
-        if self.max_connections is not None:
-            return self.max_connections
-        soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        ceiling = 65_536 if soft == resource.RLIM_INFINITY else min(soft, 65_536)
-        return max(ceiling - RESERVED_DESCRIPTORS, ceiling // 2)
-
-    @property
-    def max_idle_unauthenticated(self) -> int:
-        """Maximum number of idle unauthenticated connections, half of the total. Beyond that, the oldest is closed."""
-        return self.connections // 2
 
     @property
     def inline_call_bytes(self) -> int:

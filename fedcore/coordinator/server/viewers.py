@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from http.cookies import CookieError, SimpleCookie
 from typing import TYPE_CHECKING
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import urlsplit
+
+from aiohttp import web
 
 from fedcore._util.process.options import is_loopback
-from fedcore.coordinator.server.application import HttpPage
+from fedcore.http_server.connection import connection_of
 
 if TYPE_CHECKING:
-    from fedcore.coordinator.server.application import PageRequest, Route
+    from aiohttp.typedefs import Handler
 
 _LOOPBACK = {"127.0.0.1", "::1", "::ffff:127.0.0.1"}
 """Not all of 127.0.0.0/8: the proxies of a service mesh forward remote requests from 127.0.0.6."""
-_REFUSAL = b"This page needs the address with a token that the coordinator has printed when it started (live_page in its log).\n"
+_REFUSAL = "This page needs the address with a token that the coordinator has printed when it started (live_page in its log).\n"
 
 
 class Viewers:
@@ -32,32 +33,25 @@ class Viewers:
         # Cookies do not distinguish ports, and there may be several coordinators on a machine.
         self._cookie = f"fedcore-{hashlib.sha256(token.encode()).hexdigest()[:8]}"
 
-    def admit(self, route: Route) -> Route:
-        """Wrap a route so that only authorized viewers reach it. A token in the URL is moved to a cookie, which clears the address bar."""
+    def admit(self, handler: Handler) -> Handler:
+        """Wrap a handler so that only authorized viewers reach it. A token in the URL moves to a cookie, which clears the address bar."""
 
-        async def answer(request: PageRequest) -> HttpPage:
-            given = parse_qs(request.query).get("token", [""])[0]
-            if self._matches(given):
+        async def answer(request: web.Request) -> web.StreamResponse:
+            if self._matches(request.query.get("token", "")):
                 cookie = f"{self._cookie}={self._token}; Path=/; HttpOnly; SameSite=Lax"
-                return HttpPage("text/plain", b"", 303, {"Location": "./", "Set-Cookie": cookie, "Referrer-Policy": "no-referrer"})
-            if is_local(request) or self._matches(self._sent(request)):
-                return await route(request)
-            return HttpPage("text/plain", _REFUSAL, 401)
+                return web.Response(status=303, headers={"Location": "./", "Set-Cookie": cookie, "Referrer-Policy": "no-referrer"})
+            if not is_local(request) and not self._matches(request.cookies.get(self._cookie, "")):
+                return web.Response(status=401, text=_REFUSAL)
+            connection_of(request).authenticate()
+            return await handler(request)
 
         return answer
 
-    def _sent(self, request: PageRequest) -> str:
-        try:
-            cookie = SimpleCookie(request.headers.get("cookie", "")).get(self._cookie)
-        except CookieError:
-            return ""
-        return "" if cookie is None else cookie.value
-
-    def _matches(self, given: str) -> bool:
-        return hmac.compare_digest(given.encode(), self._token.encode())
+    def _matches(self, token: str) -> bool:
+        return hmac.compare_digest(token.encode(errors="replace"), self._token.encode())
 
 
-def is_local(request: PageRequest) -> bool:
+def is_local(request: web.Request) -> bool:
     """Return whether a request comes from this machine and from a local page.
 
     A website could point its own domain at this machine, and read the page through a visitor's browser (DNS rebinding). Checking the
@@ -67,4 +61,4 @@ def is_local(request: PageRequest) -> bool:
         name = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
     except ValueError:
         return False
-    return is_loopback(name) and request.peer in _LOOPBACK
+    return is_loopback(name) and connection_of(request).address in _LOOPBACK

@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from aiohttp import web
+
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.coordinator.object_storage.manifest import MANIFEST
-from fedcore.coordinator.server.application import HttpPage
-from fedcore.coordinator.server.server import HttpServer
+from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE, Progress
 from fedcore.protocol.reasons import Phase
 
 if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
-    from fedcore.coordinator.server.application import PageRequest
 
 
 async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput) -> None:
@@ -32,12 +32,12 @@ async def wait_for_bucket(url: str, options: CoordinatorOptions, given: JobInput
     """
     if not (problem := await asyncio.to_thread(_contact, Bucket(url, retry_seconds=0))):
         return
-    page = HttpPage("application/json", _report(problem, options, given).model_dump_json(by_alias=True).encode())
+    report = _report(problem, options, given).model_dump_json(by_alias=True)
 
-    async def progress(_request: PageRequest) -> HttpPage:
-        return page
+    async def progress(_request: web.Request) -> web.Response:
+        return web.json_response(text=report)
 
-    server = HttpServer(options.metrics_host, options.metrics_port, routes={"/progress": progress})
+    server = HttpServer(options.metrics_host, options.metrics_port, [web.get("/progress", progress)])
     bucket = Bucket(url, options.bucket_retry_seconds)
     await server.start()
     try:

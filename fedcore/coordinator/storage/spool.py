@@ -1,8 +1,7 @@
 """Hold updates from arrival to aggregation: in memory up to a fixed budget, and beyond that in one file each.
 
-A body in memory is received directly into the buffer from which it is aggregated, which saves two copies. Files are reused, because
-creating and deleting one per upload costs as much as the rest of the round. Uploads are never synced to disk: after a crash the round
-collects its updates again.
+Memory and files are reused, because creating and deleting one per upload costs as much as the rest of the round. Uploads are never
+synced to disk: after a crash the round collects its updates again.
 """
 
 from __future__ import annotations
@@ -50,10 +49,6 @@ class SpoolFile:
         """Return the complete body, to change it in place."""
         return memoryview(mmap.mmap(self.descriptor, self.position))
 
-    def room(self, size: int) -> None:  # noqa: ARG002 - same signature as in SpoolMemory
-        """Return None: a file has no buffer to receive into, so the caller uses its own."""
-        return
-
     def write(self, piece: memoryview) -> None:
         """Append a piece."""
         while piece.nbytes:
@@ -83,15 +78,9 @@ class SpoolMemory:
         """Return the complete body, to change it in place."""
         return self.memory
 
-    def room(self, size: int) -> memoryview:
-        """Return the memory for the next ``size`` bytes. If they are received there, `write` does not copy them."""
-        return self._bytes[self.position : self.position + size]
-
     def write(self, piece: memoryview) -> None:
         """Append a piece; the body must not become longer than the capacity."""
-        room = self.room(piece.nbytes)
-        if piece.obj is not self._bytes.obj:
-            room[:] = piece
+        self._bytes[self.position : self.position + piece.nbytes] = piece
         self.position += piece.nbytes
 
     def readinto_at(self, offset: int, buffer: memoryview) -> int:
@@ -179,10 +168,6 @@ class IncomingUpload:
         if base is not None and self._decoder is not None and size_bytes == codec.size(base.layout):
             size_bytes = base.layout.file_bytes  # that of the decoded file, which is what is validated
         self._validator = codec.validator(base, size_bytes, max_norm, any_length=any_length)
-
-    def room(self, size: int) -> memoryview | None:
-        """Return a buffer for the next ``size`` bytes that saves a copy, or None if the caller has to use its own."""
-        return self.file.room(size) if self._decoder is None else None
 
     def write(self, piece: memoryview) -> None:
         """Check and store a piece.

@@ -7,11 +7,11 @@ import urllib.request
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from fedcore._util.process.addresses import ALL_INTERFACES, host_port
 from fedcore.client.transport.http import _open_connection
-from fedcore.coordinator.server.application import HttpPage
-from fedcore.coordinator.server.server import HttpServer
+from fedcore.http_server.server import HttpServer
 from fedcore.worker.metrics import WorkerMetrics
 from fedcore_operator.runtime.progress_poller import fetch_progress
 from support.ipv6 import require_ipv6
@@ -33,10 +33,10 @@ def kernel_without_ipv6(monkeypatch):
 
 def poll_coordinator(address):
     async def progress(_request):
-        return HttpPage("application/json", PROGRESS.model_dump_json(by_alias=True).encode())
+        return web.json_response(text=PROGRESS.model_dump_json(by_alias=True))
 
     async def scenario():
-        server = HttpServer(ALL_INTERFACES, 0, routes={"/progress": progress})
+        server = HttpServer(ALL_INTERFACES, 0, [web.get("/progress", progress)])
         await server.start()
         try:
             async with aiohttp.ClientSession() as session:

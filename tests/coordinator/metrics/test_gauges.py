@@ -7,6 +7,7 @@ import json
 from itertools import count
 
 import pytest
+from prometheus_client import generate_latest
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.coordinator.metrics import catalogue as m
@@ -16,7 +17,6 @@ from fedcore.coordinator.metrics.gauges import KEPT_SECONDS, job_series, read_wo
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.runtime import Runtime
-from fedcore.coordinator.server.application import PageRequest
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.coordinator.storage.spool import Spool
@@ -156,10 +156,10 @@ def ended(tmp_path):
             try:
                 end_by(service, reason)
                 code = await asyncio.wait_for(service.done, 10)
-                page = await MetricsPage(service, "demo", tls=False).page(PageRequest())
+                page = generate_latest(MetricsPage(service, "demo", tls=False).snapshot())
             finally:
                 service.stop()
-            return code, Scrape(page.body.decode())
+            return code, Scrape(page.decode())
 
         code, seen = asyncio.run(whole())
         return code, seen, json.loads((tmp_path / SUMMARY).read_text()), list(read_events(tmp_path / EVENTS))[-1]

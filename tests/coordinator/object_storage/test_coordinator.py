@@ -19,8 +19,8 @@ from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.object_storage.bucket import Bucket
 from fedcore.coordinator.object_storage.manifest import MANIFEST, PARTS, Manifest
 from fedcore.coordinator.object_storage.working_copy import WorkingCopy
-from fedcore.coordinator.server.server import HttpServer
 from fedcore.coordinator.storage import bucket_storage, bucket_wait
+from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from support.coordinator import KEY, Coordinator, Worker, model, until

@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from fedcore.coordinator.errors import HttpError
 from fedcore.coordinator.server.limits import FairSemaphore
+from fedcore.http_server.errors import HttpError
 
 
 class Queue:

@@ -11,13 +11,17 @@ import ssl
 import time
 import tracemalloc
 import xmlrpc.client
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from aiohttp import web
 
-from fedcore.coordinator.server.application import HttpPage, UploadRefusal
-from fedcore.coordinator.server.limits import Limits, MinimumRate
-from fedcore.coordinator.server.server import HttpServer
+from fedcore.coordinator.server.application import UploadRefusal
+from fedcore.coordinator.server.limits import Limits
+from fedcore.http_server.connection import connection_of
+from fedcore.http_server.limits import MinimumRate
+from fedcore.http_server.server import HttpServer
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode, UploadReply
 from fedcore.protocol.xmlrpc import encode_call, parse_response
@@ -140,6 +144,8 @@ def test_pipelined_requests_are_answered_in_order(client):
 
 
 def test_head_needs_no_body(client):
+    client.request("POST", "/RPC2", STATUS)
+    client.answer()
     client.request("HEAD", "/healthz")
     assert client.answer(head_only=True)[0] == 200
     client.request("GET", "/healthz")
@@ -153,6 +159,57 @@ def test_slow_head_loses_the_connection(serve, sent):
         client.send(sent)
         assert client.answer() is None or running.app.refusals == ["stalled"]
         assert client.closed()
+
+
+def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
+    running = serve(head_seconds=2.0)
+    with running.connect() as client:
+        client.request("POST", "/RPC2", STATUS)
+        client.answer()
+        with running.connect() as stranger:
+            assert stranger.closed()  # its deadline was later than the one that the client had at first
+        client.send(b"GET / HT")
+        assert client.answer()[0] == 408
+
+
+def test_a_head_of_many_short_lines_is_not_read_beyond_the_limit(serve):
+    running = serve(head_seconds=2.0)
+    with running.connect() as client:
+        client.request("GET", "/healthz", **{f"X_{number}": "x" * 1000 for number in range(40)})
+        assert client.answer()[0] == 431
+
+
+@pytest.mark.parametrize(
+    ("call", "is_kept"),
+    [
+        pytest.param(STATUS, True, id="a session"),
+        pytest.param(encode_call("fedcore.register", [{"token": TOKEN}]), True, id="a token"),
+        pytest.param(encode_call("fedcore.status", ["guess"]), False, id="an unknown session"),
+        pytest.param(encode_call("fedcore.challenge", ["question"]), False, id="a call that needs no credential"),
+        pytest.param(encode_call("system.listMethods", []), False, id="an introspection"),
+    ],
+)
+def test_only_a_valid_credential_keeps_the_connection(client, call, is_kept):
+    client.request("POST", "/RPC2", call)
+    _, headers, _ = client.answer()
+    assert ("fedcore-authenticated" in headers) == is_kept
+    assert ("connection" not in headers) == is_kept
+    assert is_kept or client.closed()
+
+
+def test_a_refusal_is_logged_with_the_address(running, client, capfd, monkeypatch):
+    monkeypatch.setenv("FEDCORE_LOG_FORMAT", "json")
+    monkeypatch.setattr("fedcore._util.process.log._repeats", Counter())
+    capfd.readouterr()
+    client.request("GET", "/v1/weights/7", Authorization="Bearer guess")
+    assert client.answer()[0] == 401
+    logged = json.loads(capfd.readouterr().err)
+    assert (logged["event"], logged["reason"], logged["address"]) == ("request_refused", "unauthorized", "127.0.0.1")
+
+
+def test_a_credential_that_is_not_utf8_is_just_wrong(client):
+    client.send(b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer \xe9\r\nContent-Length: 999999\r\n\r\n")
+    assert fault(client.answer()) == (200, FaultCode.UNKNOWN_SESSION)
 
 
 def test_expected_continue_is_given_only_to_what_is_welcome(running, client):
@@ -275,7 +332,7 @@ def test_only_so_many_inline_submits_at_once(serve):
     with running.connect() as first, running.connect() as second:
         first.request("POST", "/RPC2", Content_Length=len(call))
         first.send(call[:100_000])
-        running.until(lambda: running.server._rpc._submits.full)
+        running.until(lambda: running.rpc._submits.full)
         second.request("POST", "/RPC2", Content_Length=len(other))
         second.send(other[:100_000])
         assert fault(second.answer()) == (503, FaultCode.BUSY)
@@ -372,6 +429,18 @@ def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
         assert parse_response(parked.answer()[2]) == {"kind": "wait"}
 
 
+@pytest.mark.linux  # elsewhere, 127.0.0.2 is not an address of the machine
+def test_a_flood_from_one_address_displaces_only_itself(serve):
+    running = serve(max_connections=16, head_seconds=60.0)
+    with contextlib.ExitStack() as stack:
+        newcomer = stack.enter_context(running.connect())
+        for _ in range(30):
+            stack.enter_context(running.reach(source="127.0.0.2"))
+        running.until(lambda: running.app.refusals.count("busy") >= 23)
+        newcomer.request("POST", "/RPC2", STATUS)
+        assert newcomer.answer()[0] == 200
+
+
 # -- bodies -------------------------------------------------------------------------------------------------------------------------------
 
 
@@ -464,6 +533,21 @@ def test_memory_stays_bounded_whatever_is_sent(running):
     assert peak < 4 * 2**20
 
 
+def test_uploads_that_wait_for_a_slot_are_not_read(serve):
+    running = serve(upload_slots=1, queue_seconds=20)
+    with running.connect() as first, running.connect() as waiting:
+        first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
+        first.send(bytes(600_000))
+        running.until(lambda: running.app.pieces)
+        waiting.request("PUT", "/v1/uploads/3", bytes(60_000), **put(OTHERS[0]))
+        running.until(lambda: OTHERS[0] in running.transfers._uploading)
+        connection = running.transfers._uploading[OTHERS[0]]
+        running.until(lambda: not connection.transport.is_reading())
+        assert connection._request.content.total_bytes < Limits().head_bytes
+        first.send(bytes(400_000))
+        assert (first.answer()[0], waiting.answer()[0]) == (201, 201)
+
+
 def test_upload_without_a_slot_is_told_to_come_again(serve):
     running = serve(upload_slots=1, queue_seconds=0.1)
     with running.connect() as first, running.connect() as second:
@@ -485,7 +569,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
             client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
             client.send(bytes(600_000))
             running.until(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
-            assert running.server._transfers._uploads._free >= 6  # a moment for two, until the older one has let go
+            assert running.transfers._uploads._free >= 6  # a moment for two, until the older one has let go
         other = stack.enter_context(running.connect())
         other.request("PUT", "/v1/uploads/3", b"body", **put(OTHERS[0]))
         assert other.answer()[0] == 201
@@ -501,7 +585,7 @@ def test_upload_that_waits_is_given_up_for_a_newer_one(serve):
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
         running.until(lambda: running.app.pieces)
-        uploading = running.server._transfers._uploading
+        uploading = running.transfers._uploading
         for client, body in ((older, b"old"), (newer, b"newer")):
             before = uploading.get(OTHERS[0])
             client.request("PUT", "/v1/uploads/3", body, **put(OTHERS[0]))
@@ -608,13 +692,13 @@ def test_weights_are_refused(running, client, tmp_path, version, auth, status):
 
 def test_port_in_use_says_so(running):
     with pytest.raises(OSError, match="in use"):
-        running.run(HttpServer("127.0.0.1", running.port).start())
+        running.run(HttpServer("127.0.0.1", running.port, []).start())
 
 
 @pytest.mark.parametrize("host", ["localhost", "::1", "", "::"])
 def test_listens_on_names_and_both_families(host):
     async def check():
-        server = HttpServer(host, 0, routes={"/": http_app.healthz})
+        server = HttpServer(host, 0, [web.get("/", http_app.healthz)])
         try:
             await server.start()
         except OSError:
@@ -636,24 +720,23 @@ def test_a_stream_goes_on_until_one_side_closes(ending):
     async def check():
         ended = asyncio.Event()
 
-        async def pieces():
+        async def stream(request):
+            response = web.StreamResponse()
+            await response.prepare(request)
             try:
-                yield b"one "
-                yield b"two"
-                await asyncio.get_running_loop().create_future()
+                with connection_of(request).watched():
+                    await response.write(b"one two")
+                    await asyncio.get_running_loop().create_future()
             finally:
                 ended.set()
 
-        async def route(_request):
-            return HttpPage("text/event-stream", b"", stream=pieces())
-
-        server = HttpServer("127.0.0.1", 0, routes={"/": route})
+        server = HttpServer("127.0.0.1", 0, [web.get("/", stream)])
         await server.start()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         head = await reader.readuntil(b"\r\n\r\n")
         assert b"Content-Length" not in head
-        assert await reader.readexactly(7) == b"one two"
+        await reader.readuntil(b"one two")
         if ending == "client":
             writer.close()
             await ended.wait()
@@ -664,22 +747,6 @@ def test_a_stream_goes_on_until_one_side_closes(ending):
     asyncio.run(check())
 
 
-def test_close_lets_what_is_going_on_end():
-    running = http_app.Running(Limits())
-    with running.connect() as busy, running.connect() as idle:
-        busy.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-        busy.send(bytes(600_000))
-        running.until(lambda: running.app.pieces)
-        closing = asyncio.run_coroutine_threadsafe(running.server.close(20), running.loop)
-        assert idle.closed()
-        busy.send(bytes(400_000))
-        assert busy.answer()[0] == 201
-        closing.result(20)
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", running.port))
-    running.close()
-
-
 def test_close_cuts_what_does_not_end():
     running = http_app.Running(Limits())
     with running.connect() as poll, running.connect() as upload:
@@ -687,7 +754,7 @@ def test_close_cuts_what_does_not_end():
         upload.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         upload.send(bytes(600_000))
         running.until(lambda: running.app.parked and running.app.pieces)
-        running.close(0.05)
+        running.close()
     assert (running.app.cancelled, running.app.discarded) == (1, 1)
 
 

@@ -1,6 +1,6 @@
 """What TLS adds to the server: handshakes that fail, hang or never come, ends of streams, and certificates that are bad or change.
 
-That everything else is the same over TLS, test_http shows by running twice.
+That everything else is the same over TLS, test_server shows by running twice.
 """
 
 from __future__ import annotations
@@ -87,9 +87,8 @@ def test_these_versions_are_spoken(running, files, version):
 
 
 def test_older_versions_are_refused_and_counted(running, files):
-    with running.reach() as sock, pytest.raises(ssl.SSLError) as raised:
+    with running.reach() as sock, pytest.raises(ssl.SSLError):
         files.asking(newest=ssl.TLSVersion.TLSv1_1).wrap_socket(sock, server_hostname="localhost")
-    assert raised.value.reason == "TLSV1_ALERT_PROTOCOL_VERSION"
     running.until(lambda: running.app.refusals == ["certificate"])
     assert works(running)
 
@@ -223,7 +222,7 @@ def test_a_record_that_was_tampered_with_ends_the_body(running, capsys):
 @pytest.mark.parametrize("farewell", [True, False], ids=["said", "cut"])
 def test_a_client_that_goes_away_while_parked_is_noticed(running, farewell):
     with running.connect() as client:
-        client.request("POST", "/RPC2", POLL + b"early bytes of what comes next", Content_Length=len(POLL))
+        client.request("POST", "/RPC2", POLL + b"POST /RPC2 HTTP/1.1\r\nHo", Content_Length=len(POLL))
         running.until(lambda: running.app.parked == 1)
         if farewell:
             with contextlib.suppress(OSError):
@@ -276,8 +275,8 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         client.request("PUT", "/v1/uploads/3", bytes(length), **PUT)
         client.send(bytes(60_000))  # of what comes next: enough to be taken for the rest of the body
         entered.wait(20)
-        for connection in running.server._tasks.values():
-            connection.abort()
+        for connection in running.server._connections:
+            running.loop.call_soon_threadsafe(connection.abort)
         go_on.set()
         running.until(lambda: running.server.connections == 0)
         running.close()

@@ -1,11 +1,14 @@
 """Who may see the live page."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 
-from fedcore.coordinator.server.application import HttpPage, PageRequest
 from fedcore.coordinator.server.viewers import Viewers
+from fedcore.http_server.connection import ClientConnection
 
 TOKEN = "7f3a" * 16
 HERE = "127.0.0.1"
@@ -13,11 +16,13 @@ ELSEWHERE = "10.0.0.7"
 
 
 async def route(_request):
-    return HttpPage("text/plain", b"secret")
+    return web.Response(text="secret")
 
 
 def ask(peer, query="", viewers=None, **headers):
-    return asyncio.run((viewers or Viewers(TOKEN)).admit(route)(PageRequest(headers, query, peer)))
+    connection = Mock(ClientConnection, address=peer)  # a test cannot connect from another machine
+    request = make_mocked_request("GET", f"/?{query}", headers, protocol=connection)
+    return asyncio.run((viewers or Viewers(TOKEN)).admit(route)(request))
 
 
 @pytest.mark.parametrize(
@@ -42,7 +47,7 @@ def test_who_is_admitted(peer, headers, status):
 
 def test_a_token_in_the_address_becomes_a_cookie():
     page = ask(ELSEWHERE, f"token={TOKEN}")
-    assert (page.status, page.headers["Location"], page.body) == (303, "./", b"")
+    assert (page.status, page.headers["Location"], page.body) == (303, "./", None)
     cookie, *flags = page.headers["Set-Cookie"].split("; ")
     assert {"HttpOnly", "SameSite=Lax"} <= set(flags)
     assert ask(ELSEWHERE, cookie=cookie).body == b"secret"

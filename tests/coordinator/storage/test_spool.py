@@ -47,11 +47,9 @@ def test_memory_that_is_too_small_makes_way_for_bodies_of_another_size(tmp_path)
     spool.close()
 
 
-def test_body_in_memory_is_received_where_it_lies():
+def test_body_in_memory_is_read_from_any_offset():
     body = SpoolMemory(6)
-    room = body.room(4)
-    room[:] = b"abcd"
-    body.write(room)
+    body.write(memoryview(b"abcd"))
     body.write(memoryview(b"ef"))
     assert body.memory == b"abcdef"
     assert read(body, 2, 3) == b"cde"

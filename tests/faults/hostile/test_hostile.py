@@ -147,7 +147,7 @@ def test_lengths_that_say_nothing_are_refused(coordinator, unharmed, request_lin
         "Content-Length: 5\r\nContent-Length: 6": 400,
     }
     head = f"{request_line} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {coordinator.workers[0].session}\r\nFedcore-Base: {unharmed}\r\n"
-    assert {length: coordinator.raw(f"{head}{length}\r\n\r\n".encode(), b"hello") for length in expected} == expected
+    assert {length: coordinator.raw(f"{head}{length}\r\n\r\n".encode()) for length in expected} == expected
 
 
 def test_gzip_bomb_is_refused_unopened(coordinator, unharmed):

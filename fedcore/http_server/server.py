@@ -1,0 +1,304 @@
+"""Listen on an address, accept connections up to a cap, and turn the failures of routes into responses."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+
+from fedcore._util.process.addresses import ALL_INTERFACES, host_port, listen_host
+from fedcore._util.process.log import log_failure, log_repeated
+from fedcore.http_server.connection import ClientConnection, ServerContext, connection_of, plain_text_refusal
+from fedcore.http_server.errors import HttpError, IncompleteBodyError, StalledError, json_refusal
+from fedcore.http_server.limits import HttpLimits
+from fedcore.http_server.strangers import Strangers
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Callable, Iterable, Mapping
+
+    from aiohttp.typedefs import Handler, Middleware
+
+AUTHENTICATED_HEADER = "Fedcore-Authenticated"
+"""Response header for a client that has authenticated. From it, a hub learns the verdict of the coordinator behind it."""
+
+_NO_SUCH_ADDRESS = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
+_NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+_ACCEPT_BATCH = 64
+_RETRY_ACCEPT_SECONDS = 0.1
+_CLEAN_UP_SECONDS = 1.0
+"""How long a route may take to notice that the server has closed its connection."""
+
+
+class HttpServer:
+    """A server on one address. Use it in the event loop's thread.
+
+    Parameters
+    ----------
+    host : str
+        Name or address, IPv4 or IPv6; empty for all interfaces.
+    port : int
+        0 picks a free port, which `port` then holds.
+    routes : iterable of aiohttp.web.RouteDef
+        The paths and their handlers.
+    limits : HttpLimits, optional
+        Sizes, times and numbers of connections.
+    tls : ssl.SSLContext, optional
+        Certificate to serve with; None for plain text.
+    middlewares : iterable of aiohttp middlewares
+        They see every request, also those for unknown paths.
+    headers : mapping, optional
+        Default headers of every response.
+    on_refusal : callable, optional
+        Called with the reason of each refusal, which is also logged: unauthorized, certificate (the TLS handshake failed), too_large,
+        no_length, gzip, stalled, incomplete, busy, or that of a route's own `HttpError`.
+
+    Attributes
+    ----------
+    tls : ssl.SSLContext or None
+        Each new connection uses it, so it can be replaced while the server runs.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        routes: Iterable[web.RouteDef],
+        *,
+        limits: HttpLimits | None = None,
+        tls: ssl.SSLContext | None = None,
+        middlewares: Iterable[Middleware] = (),
+        headers: Mapping[str, str] | None = None,
+        on_refusal: Callable[[str], object] | None = None,
+    ) -> None:
+        self.host = host
+        self.port = port
+        self.tls = tls
+        self._limits = limits or HttpLimits()
+        self._max_connections = self._limits.connections
+        self._max_strangers = self._limits.unauthenticated_connections
+        self._default_headers = dict(headers or {})
+        self._on_refusal = on_refusal
+        self._listeners: list[socket.socket] = []
+        self._is_accepting = False
+        self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
+        self._strangers = Strangers(self._limits.anonymous_bytes)
+        self._requests: set[asyncio.Task[Any]] = set()
+
+        application = web.Application(middlewares=[self._handle_request, *middlewares])
+        application.on_response_prepare.append(self._finish_headers)
+        for route in routes:
+            application.add_routes([web.route(route.method, route.path, route.handler, expect_handler=_postpone_continue)])
+        self._runner = web.AppRunner(application)
+
+    @property
+    def url(self) -> str:
+        """Address for clients on this machine."""
+        scheme = "http" if self.tls is None else "https"
+        host = "127.0.0.1" if self.host in {"", "0.0.0.0", ALL_INTERFACES} else self.host  # noqa: S104 - only compared
+        return f"{scheme}://{host_port(host, self.port)}"
+
+    @property
+    def connections(self) -> int:
+        """Number of open connections."""
+        return len(self._connections)
+
+    async def start(self) -> None:
+        """Start listening.
+
+        Raises
+        ------
+        OSError
+            The address cannot be used.
+        """
+        self._listeners = _listen(self.host, self.port, self._limits.backlog)
+        self.port = self._listeners[0].getsockname()[1]
+        await self._runner.setup()
+        assert self._runner.server is not None
+        self._context = ServerContext(self._runner.server, self._limits, self._strangers, self._report_refusal)
+        self._start_accepting()
+
+    async def close(self) -> None:
+        """Stop listening, close all connections, and wait for the routes to end."""
+        self._stop_accepting()
+        for listener in self._listeners:
+            listener.close()
+        self._listeners = []
+        for connection in self._connections:
+            connection.abort()
+        await asyncio.gather(*self._connections.values(), return_exceptions=True)
+        while self._requests:
+            _, stuck = await asyncio.wait(self._requests, timeout=_CLEAN_UP_SECONDS)
+            for task in stuck:
+                task.cancel("the server is closing")
+        await self._runner.cleanup()
+
+    # -- connections -----------------------------------------------------------------------------------------------------------------------
+
+    def _start_accepting(self) -> None:
+        if not self._is_accepting:
+            for listener in self._listeners:
+                asyncio.get_running_loop().add_reader(listener, self._accept, listener)
+            self._is_accepting = True
+
+    def _stop_accepting(self) -> None:
+        for listener in self._listeners:
+            asyncio.get_running_loop().remove_reader(listener)
+        self._is_accepting = False
+
+    def _accept(self, listener: socket.socket) -> None:
+        for _ in range(_ACCEPT_BATCH):
+            if len(self._connections) >= self._max_connections:
+                self._wait_for_room()
+                return
+            try:
+                sock, address = listener.accept()
+            except (BlockingIOError, ConnectionAbortedError, InterruptedError):
+                return
+            except OSError as error:
+                if error.errno not in _NO_DESCRIPTORS:
+                    raise
+                self._wait_for_room()
+                asyncio.get_running_loop().call_later(_RETRY_ACCEPT_SECONDS, self._start_accepting)  # a file may be closed first
+                return
+            self._add_connection(sock, address[0])
+
+    def _wait_for_room(self) -> None:
+        """Leave new clients in the backlog until a connection has closed, and close one if possible."""
+        self._stop_accepting()
+        if self._strangers:
+            self._evict_stranger()
+
+    def _add_connection(self, sock: socket.socket, address: str) -> None:
+        if len(self._strangers) >= self._max_strangers:
+            self._evict_stranger()
+        sock.setblocking(False)
+        connection = ClientConnection(self._context, sock, address)
+        self._strangers.add(connection)
+        task = asyncio.create_task(connection.serve(self.tls))
+        task.add_done_callback(lambda _: self._remove_connection(connection))
+        self._connections[connection] = task
+
+    def _remove_connection(self, connection: ClientConnection) -> None:
+        task = self._connections.pop(connection)
+        self._strangers.discard(connection)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            log_failure("connection_failed", error, address=connection.address)
+        self._start_accepting()
+
+    def _evict_stranger(self) -> None:
+        connection = self._strangers.next_to_evict()
+        self._strangers.discard(connection)
+        connection.report_refusal("busy")
+        connection.abort()
+
+    def _report_refusal(self, reason: str, address: str) -> None:
+        log_repeated("request_refused", "", reason=reason, address=address)
+        if self._on_refusal is not None:
+            self._on_refusal(reason)
+
+    # -- requests --------------------------------------------------------------------------------------------------------------------------
+
+    @web.middleware
+    async def _handle_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = connection_of(request)
+        connection.begin_request(request)
+        task = asyncio.current_task()
+        assert task is not None
+        self._requests.add(task)
+        task.add_done_callback(self._requests.discard)
+        try:
+            _check_framing(request)
+            return await handler(request)
+        except HttpError as error:
+            refusal = error
+        except web.HTTPException as error:
+            if error is not request.match_info.http_exception:
+                raise
+            refusal = _routing_refusal(request, error)
+        except StalledError as error:
+            message = f"the request is too slow: {error}"
+            refusal = HttpError(408, message, body=json_refusal("stalled", message))
+        except IncompleteBodyError as error:
+            refusal = HttpError(400, str(error))
+        except ConnectionError as error:
+            connection.report_refusal("incomplete")
+            connection.abort()
+            refusal = HttpError(400, str(error))
+        except Exception as error:  # noqa: BLE001 - a bug in a route must not end the server
+            log_failure("request_failed", error, address=connection.address)
+            refusal = HttpError(500, "internal error; see the server's log")
+        if refusal.reason:
+            connection.report_refusal(refusal.reason)
+        if request.writer.output_size:
+            connection.abort()  # a response has begun, and the client would mistake an error message for the rest of it
+        return refusal.to_response()
+
+    async def _finish_headers(self, request: web.Request, response: web.StreamResponse) -> None:
+        del response.headers["Server"]  # it names the versions of Python and aiohttp
+        for name, value in self._default_headers.items():
+            response.headers.setdefault(name, value)
+        is_authenticated = connection_of(request).is_authenticated
+        if is_authenticated:
+            response.headers[AUTHENTICATED_HEADER] = "true"
+        has_unread_body = not request.content.is_eof()
+        if has_unread_body or not is_authenticated:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+
+async def _postpone_continue(_request: web.Request) -> None:
+    """Leave ``100 Continue`` to `RequestBody`. aiohttp would ask for a body before the route has decided whether it wants one."""
+
+
+def _check_framing(request: web.Request) -> None:
+    """Raise `HttpError` for a request that no route accepts."""
+    if connection_of(request).lacks_tls:
+        raise plain_text_refusal()
+    if "Transfer-Encoding" in request.headers:
+        raise HttpError(411, "Transfer-Encoding is not supported; send Content-Length", reason="no_length")
+    if request.headers.get("Expect", "100-continue").lower() != "100-continue":
+        raise HttpError(417, "Expect: only 100-continue is supported")
+    if request.method in {"GET", "HEAD"} and request.content_length:
+        raise HttpError(400, f"a {request.method} must not have a body")
+
+
+def _routing_refusal(request: web.Request, error: web.HTTPException) -> HttpError:
+    if isinstance(error, web.HTTPMethodNotAllowed):
+        return HttpError(405, f"{request.method[:20]} is not allowed here", headers={"Allow": error.headers["Allow"]})
+    message = f"unknown path {request.raw_path[:80]}"
+    return HttpError(404, message, body=json_refusal("not_found", message))
+
+
+def _listen(host: str, port: int, backlog: int) -> list[socket.socket]:
+    """Return a non-blocking listener for each address of ``host``. An empty host and ``::`` mean all interfaces, with IPv4 and IPv6."""
+    host = listen_host(host or ALL_INTERFACES)
+    if host == ALL_INTERFACES:
+        return [_non_blocking(socket.create_server((host, port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True))]
+    listeners: list[socket.socket] = []
+    infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    missing: OSError | None = None
+    for family, address in dict.fromkeys((info[0], str(info[4][0])) for info in infos):
+        try:
+            listeners.append(_non_blocking(socket.create_server((address, port), family=family, backlog=backlog)))
+        except OSError as error:
+            if error.errno not in _NO_SUCH_ADDRESS:
+                for listener in listeners:
+                    listener.close()
+                raise
+            missing = error
+        else:
+            port = listeners[0].getsockname()[1]
+    if not listeners:
+        assert missing is not None
+        raise missing
+    return listeners
+
+
+def _non_blocking(listener: socket.socket) -> socket.socket:
+    listener.setblocking(False)
+    return listener
