@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 UNEQUAL = {"workers.replicas": 100, "quorum.workersPerRound": 10, "task.parameters.partition": "dirichlet(0.1)"}
 """Fields of a job in which each round asks 10 of 100 workers, most of whom have few of the digits."""
-_FEDAVG = {"aggregation.algorithm": "fedavgm", "aggregation.parameters.momentum": 0, "aggregation.parameters.learningRate": 0.3}
+_FEDAVG = {"aggregation.serverOptimizer": "fedavgm", "aggregation.parameters.momentum": 0, "aggregation.parameters.learningRate": 0.3}
 """FedAvg with the rate that `bench.optimizers` finds best for it."""
 
 

@@ -1,7 +1,7 @@
 """The interface of aggregation algorithms, and their registry. The coordinator knows nothing else about an algorithm.
 
-A new algorithm is a module in this package and an entry in `ALGORITHMS`. A robust rule (median, Krum) collects the `UpdateFile` objects and
-reads them in `RoundAggregation.finish`, ordered by index; it sets ``keeps_updates``.
+A new algorithm is a subclass of `WeightedMean` in this package, and an entry in `ALGORITHMS`. A robust rule (median, Krum) collects the
+`UpdateFile` objects and reads them when the round finishes, ordered by index; it sets ``keeps_updates``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Algorithm(Protocol):
-    """An algorithm that ``spec.aggregation.algorithm`` can name."""
+    """An algorithm that ``spec.aggregation.algorithm`` can name, or one that is followed by a server optimizer."""
 
     @property
     def name(self) -> str:
@@ -111,8 +111,7 @@ class RoundAggregation(Protocol):
         """
 
 
+ALGORITHMS = {algorithm.name: algorithm for algorithm in (WeightedMean(), TrimmedMean())}
+"""The values of ``aggregation.algorithm``, by name."""
 SERVER_OPTIMIZERS = {optimizer.name: optimizer for optimizer in (FEDAVGM, FEDADAGRAD, FEDADAM, FEDYOGI)}
-RULES = {rule.name: rule for rule in (WeightedMean(), TrimmedMean())}
-"""The algorithms that ``aggregation.serverOptimizer`` can follow."""
-ALGORITHMS: dict[str, Algorithm] = {"fedavg": RULES["fedavg"], **SERVER_OPTIMIZERS, **RULES}
-"""All algorithms, by name."""
+"""The values of ``aggregation.serverOptimizer``, by name. Each can follow any of the `ALGORITHMS`."""

@@ -22,7 +22,6 @@ class Capability(Enum):
     PUBLIC_NORMS = "to publish something about the norm of each update"
     EXACT_TRAINING = "to train and evaluate without noise"
     BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
-    PLAIN_AGGREGATE = "an aggregate to step towards"
     TRAIN_ONLY = "all replies to come from train"
     REPEATABLE = "requests that a client can repeat on its own"
     ROUNDED_MODEL = "to round the global model"

@@ -27,7 +27,7 @@ SIMULATION = Option(
     removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"},
 )
 OTHER_ALGORITHM = Option("aggregation.algorithm", name="aggregation.algorithm other than fedavg", needs={Capability.BUILT_IN_AGGREGATION})
-SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION, Capability.PLAIN_AGGREGATE})
+SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION})
 DOWNLOAD_COMPRESSION = Option("transport.download", needs={Capability.DELTA}, needs_for_now={Capability.ROUNDED_MODEL})
 CLIP_NORM = Option("aggregation.clipNorm", needs={Capability.DELTA})
 MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})

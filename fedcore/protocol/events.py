@@ -95,7 +95,7 @@ class RunStarted(Event):
     seed: int = 0
     """``spec.seed``."""
     aggregation: str = "fedavg"
-    """``spec.aggregation.algorithm``, or ``strategy``."""
+    """``spec.aggregation.algorithm`` with any server optimizer, as in ``fedavg + fedadam``, or ``strategy``."""
     evaluators: int | None = None
     """How many of the declared workers only evaluate, if any do."""
     sites: dict[str, str] | None = None

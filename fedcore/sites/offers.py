@@ -203,7 +203,7 @@ class Offer(_Message):
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
     algorithm: str = Field(max_length=64)
-    """How the updates are combined (``spec.aggregation.algorithm``, or ``strategy``)."""
+    """How the updates are combined (``spec.aggregation.algorithm`` with any server optimizer, or ``strategy``)."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = ()
     """Methods of the task that the job's strategy may call. Empty if it has no strategy."""
     masked: bool = False

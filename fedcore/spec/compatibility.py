@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from pydantic.alias_generators import to_snake
 
-from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
+from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.codecs.registry import CODEC_OPTIONS
 from fedcore.protocol import conflicts
-from fedcore.protocol.capabilities import Capability, Option
 from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
 
 if TYPE_CHECKING:
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
 
     from pydantic import BaseModel
 
+    from fedcore.protocol.capabilities import Option
     from fedcore.protocol.conflicts import Conflict
 
 _MODE = f"self.{SECURE_AGGREGATION.path}"
@@ -33,11 +33,6 @@ JOB_OPTIONS = (
     SECURE_AGGREGATION,
     conflicts.SIMULATION,
     *(algorithm.option for algorithm in ALGORITHMS.values()),
-    Option(
-        "aggregation.algorithm",
-        tuple(SERVER_OPTIMIZERS),
-        removes={Capability.PLAIN_AGGREGATE: "that algorithm is already a server optimizer"},
-    ),
     conflicts.OTHER_ALGORITHM,
     conflicts.SERVER_OPTIMIZER,
     *CODEC_OPTIONS,

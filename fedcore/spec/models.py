@@ -23,7 +23,7 @@ from pydantic_core import PydanticCustomError
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.text import count as pluralize
-from fedcore.aggregation.algorithms import ALGORITHMS, RULES, SERVER_OPTIMIZERS
+from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.aggregation.codecs.registry import COMPRESSING
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.conflicts import find_conflict
@@ -665,18 +665,16 @@ class Aggregation(Model):
     )
 
     algorithm: Annotated[str, AfterValidator(_algorithm)] = Field("fedavg", json_schema_extra={"enum": [*ALGORITHMS]})
-    """``fedavg``: the mean of the updates, weighted by samples. ``fedavgm``, ``fedadam``, ``fedyogi`` and ``fedadagrad``: a server
-    optimizer step from the global model towards the mean. ``trimmedmean``: the mean without the smallest and largest values, which is
+    """``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without the smallest and largest values, which is
     robust to a few bad updates. The result does not depend on the order of arrival.
     """
     server_optimizer: Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"] | None = None
-    """Optimizer that steps from the global model towards the result of ``algorithm``, which must be ``fedavg`` or ``trimmedmean``.
-    ``parameters`` then holds the parameters of both."""
+    """Optimizer that steps from the global model towards the result of ``algorithm``. Without one, that result is the next model."""
     parameters: dict[Name, Annotated[str, Field(max_length=256)]] = Field({}, max_length=16)
-    """Parameters of the algorithm. ``fedavgm`` has ``learningRate`` (default 1) and ``momentum`` (0.9). The adaptive ones have
-    ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
-    ``trimmedmean`` has ``trim``, the fraction dropped at each end (0.2), and ``group``, the number of updates that are averaged
-    first (2).
+    """Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end
+    (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and
+    ``momentum`` (0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not
+    for ``fedadagrad``) and ``tau`` (0.001).
     """
     max_norm: float | None = Field(None, ge=0, allow_inf_nan=False)
     """Maximum L2 norm of an update's delta from the global model, over all trained tensors. A larger update is rejected with the reason
@@ -693,7 +691,7 @@ class Aggregation(Model):
         """The algorithm, followed by the server optimizer if there is one."""
         if self.server_optimizer is None:
             return ALGORITHMS[self.algorithm]
-        return SERVER_OPTIMIZERS[self.server_optimizer].after(RULES[self.algorithm])
+        return SERVER_OPTIMIZERS[self.server_optimizer].after(ALGORITHMS[self.algorithm])
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -703,8 +701,6 @@ class Aggregation(Model):
 
     @model_validator(mode="after")
     def _parameters_fit(self) -> Self:
-        if self.server_optimizer is not None and self.algorithm not in RULES:  # `Spec` refuses this pair
-            return self
         problems = self.rule.check_parameters(self.parameters)
         if problems:
             raise broken(*(("parameters", problem) for problem in problems))
@@ -1266,8 +1262,12 @@ class Spec(Model):
 
     @property
     def algorithm_name(self) -> str:
-        """How updates are combined, for display: ``aggregation.algorithm``, or ``strategy``."""
-        return self.aggregation.algorithm if self.strategy is None else "strategy"
+        """How updates are combined, for display, such as ``fedavg``, ``fedavg + fedadam`` or ``strategy``."""
+        if self.strategy is not None:
+            return "strategy"
+        if self.aggregation.server_optimizer is not None:
+            return f"{self.aggregation.algorithm} + {self.aggregation.server_optimizer}"
+        return self.aggregation.algorithm
 
     @property
     def planned_epochs(self) -> float | None:

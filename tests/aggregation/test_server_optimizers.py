@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.algorithms import SERVER_OPTIMIZERS
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile
 
@@ -17,7 +17,7 @@ ADAPTIVE = {"beta1": 0.8, "beta2": 0.9, "tau": 0.01, "learningRate": 0.5}
 
 def train(files, name, parameters, start, rounds):
     """Return the versions that follow from the start if the workers' means are these; each round reads version and state from files."""
-    algorithm, state = ALGORITHMS[name], None
+    algorithm, state = SERVER_OPTIMIZERS[name], None
     data = files.pack(start, metadata={"fedcore.roles": json.dumps({"mean": "statistic"})} if "mean" in start else None)
     versions = []
     for mean in rounds:
@@ -102,4 +102,4 @@ def test_a_step_beyond_the_dtype_ends_with_its_cause(files):
     ],
 )  # fmt: skip
 def test_parameters(name, parameters, problems):
-    assert ALGORITHMS[name].check_parameters(parameters) == problems
+    assert SERVER_OPTIMIZERS[name].check_parameters(parameters) == problems

@@ -381,7 +381,7 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
 
 @pytest.mark.slow
 def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
-    text = job(rounds=4) + "  aggregation: {algorithm: fedavgm}\n"
+    text = job(rounds=4) + "  aggregation: {serverOptimizer: fedavgm}\n"
     models = []
     for name, crash_after in (("undisturbed", None), ("killed", 2)):
         (tmp_path / name).mkdir()

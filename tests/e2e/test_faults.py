@@ -78,7 +78,7 @@ def test_a_killed_worker_goes_on_with_its_personal_layer(operator, local_cluster
 
 
 def test_a_job_continues_after_failure_and_success_and_its_model_outlives_it(operator, cluster, namespace, tmp_path):
-    spec = {**EXACT, "task": {"entrypoint": "personal_task:task", "parameters": {}}, "aggregation": {"algorithm": "fedadam"}}
+    spec = {**EXACT, "task": {"entrypoint": "personal_task:task", "parameters": {}}, "aggregation": {"serverOptimizer": "fedadam"}}
     calm = apply_slow_job(cluster, namespace, "calm", {**spec, "workers": {"replicas": 1}, "rounds": 6})
     spec |= {"coordinator": {"checkpoint": {}}, "rounds": 3}
     workers = {"replicas": 1, "stateClaimTemplate": CLAIM, "maxRestartsPerWorker": 0}

@@ -90,7 +90,7 @@ def model(done):
 @pytest.mark.slow
 def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients):
     # All take part: of a sample, a busy machine may lose a worker, which is then replaced by another one.
-    chosen = ("-q", "--set", "spec.aggregation.algorithm=fedadam", "--set", "spec.quorum.workersPerRound=6")
+    chosen = ("-q", "--set", "spec.aggregation.serverOptimizer=fedadam", "--set", "spec.quorum.workersPerRound=6")
     real = clients.run(*chosen)
     expected = model(real)
     clients.run_dir.rename(clients.folder / "real")
@@ -153,7 +153,7 @@ def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
 @pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
-    chosen = ("-q", "--simulate", "--set", "spec.aggregation.algorithm=fedadam", "--rounds", "40")
+    chosen = ("-q", "--simulate", "--set", "spec.aggregation.serverOptimizer=fedadam", "--rounds", "40")
     expected = model(clients.run(*chosen))
     clients.run_dir.rename(clients.folder / "undisturbed")
     chosen += (*hold(clients.folder, "clients_task:task", 40),)

@@ -56,7 +56,7 @@ OPTIONS = {
     "evaluation.patience": [1, 2],
     "evaluation.minDelta": [3.0],
     "evaluation.baselines": [True],
-    "aggregation.algorithm": ["fedavg", *OPTIMIZERS, "trimmedmean"],
+    "aggregation.algorithm": ["fedavg", "trimmedmean"],
     "aggregation.serverOptimizer": [*OPTIMIZERS],
     "aggregation.parameters": [True],
     "aggregation.maxNorm": [8.0],
@@ -127,7 +127,7 @@ _CHANCES = {
     "evaluation.metric": 0.5,
     "evaluation.patience": 0.5,
     "evaluation.target": 0.3,
-    "aggregation.algorithm": 0.7,
+    "aggregation.serverOptimizer": 0.55,
     "transport.upload": 0.6,
     "transport.download": 0.4,
     "transport.exactBytes": 0.6,
@@ -228,7 +228,7 @@ def expand(options):
     if spec.get("privacy.metrics"):
         spec["privacy.metrics"] = [{"name": "loss", "min": -1.0, "max": 9.0}, {"name": "auc", "max": 1.0}, {"name": "unknown", "max": 1.0}]
     algorithm, tuned = spec.get("aggregation.algorithm"), spec.pop("aggregation.parameters", False)
-    optimizer = OPTIMIZERS.get(spec.get("aggregation.serverOptimizer", algorithm), ())
+    optimizer = OPTIMIZERS.get(spec.get("aggregation.serverOptimizer"), ())
     parameters = {name: _PARAMETERS[name] for name in optimizer} if tuned else {}
     if algorithm == "trimmedmean":  # the defaults need nine updates
         parameters |= {"trim": "0.34"} if trainers > 4 and not tuned else {"trim": "0.34", "group": "1"}

@@ -48,7 +48,7 @@ class Job:
         self.algorithm = get("aggregation.algorithm", "fedavg")
         self.strategy = get("strategy.entrypoint", "").partition(":")[2]
         self.strategy_scale, self.visits = float(get("strategy.parameters", {}).get("scale", 1)), np.zeros(2, np.int64)
-        self.optimizer = get("aggregation.serverOptimizer", self.algorithm if self.algorithm in OPTIMIZERS else None)
+        self.optimizer = get("aggregation.serverOptimizer")
         given = {name: float(value) for name, value in get("aggregation.parameters", {}).items()}
         self.settings = {"trim": 0.2, "group": 2} | OPTIMIZERS.get(self.optimizer, {}) | given
         self.clip_norm = get("aggregation.clipNorm")

@@ -201,7 +201,7 @@ REGRESSIONS = [
             "workers.maxSamples": 2000000,
             **_SITES,
             "evaluation.patience": 1,
-            "aggregation.algorithm": "fedadagrad",
+            "aggregation.serverOptimizer": "fedadagrad",
             "task.initialWeights": "start.safetensors",
             "aggregation.parameters": {"learningRate": "0.3", "beta1": "0.6", "tau": "0.1"},
             "task.parameters": {
@@ -227,7 +227,7 @@ REGRESSIONS = [
             "aggregation.compareUpdates": True,
             "aggregation.maxNorm": 8.0,
             "workers.evaluators": 1,
-            "aggregation.algorithm": "fedyogi",
+            "aggregation.serverOptimizer": "fedyogi",
             "evaluation.everyRounds": 0,
             "workload.epochs": 2.0,
             "evaluation.metric": "auc",

@@ -50,7 +50,7 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         ({**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}}, "it currently needs a worker for each client"),
         *(({"transport": one}, "need secure aggregation") for one in ({"upload": "fixed40"}, {"exactBytes": 0})),
-        ({"aggregation": {"algorithm": "fedavgm", "serverOptimizer": "fedadam"}}, "is already a server optimizer"),
+        ({"aggregation": {"algorithm": "median"}}, "allowed: fedavg, trimmedmean"),
         ({"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}}, "fedadam has trim, group, learningRate"),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
         ({**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}}, "client cannot be used with secure aggregation"),
@@ -59,7 +59,7 @@ def test_options_that_work_together(parts):
             for name in ("target", "patience")
         ),
         ({**TRAINS, **CLIENT_LEVEL}, "client cannot be used with strategy"),
-        ({**TRAINS, "aggregation": {"algorithm": "fedadam"}}, "other than fedavg cannot be used with strategy"),
+        ({**TRAINS, "aggregation": {"algorithm": "trimmedmean"}}, "other than fedavg cannot be used with strategy"),
         ({**TRAINS, "aggregation": {"serverOptimizer": "fedadam"}}, "serverOptimizer cannot be used with strategy"),
         ({**COUNTS, "privacy": {"epsilon": 1.0}}, "privacy cannot be used with strategy.methods other than train"),
         ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),

@@ -31,7 +31,7 @@ SPEC = {
     **JOB["spec"],
     "rounds": 12,
     "task": {"entrypoint": "drift_task:task", "parameters": {"seconds": "0.1", "values": "5000"}},
-    "aggregation": {"algorithm": "fedadam"},
+    "aggregation": {"serverOptimizer": "fedadam"},
     "security": {"secureAggregation": {"mode": "required"}},
 }
 

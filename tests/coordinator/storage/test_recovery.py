@@ -29,7 +29,7 @@ SECURE = {"security.secureAggregation.mode": "required"}
 
 def run(folder, options, faults=None):
     folder.mkdir(exist_ok=True)
-    spec = expand({"aggregation.algorithm": "fedavgm", "workload.policy": "fixed", **options})
+    spec = expand({"aggregation.serverOptimizer": "fedavgm", "workload.policy": "fixed", **options})
     return run_job(Scenario(0, spec | {"task.parameters": {"traits": "personal", "odd": ""}}, faults or Faults()), folder)
 
 
@@ -59,7 +59,7 @@ def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path,
 
 
 def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
-    options = {"privacy.unit": "client", "privacy.epsilon": 8, "aggregation.algorithm": "fedavg", "rounds": 1}
+    options = {"privacy.unit": "client", "privacy.epsilon": 8, "aggregation.serverOptimizer": None, "rounds": 1}
     assert run(tmp_path, options).summary["phase"] == "Succeeded"
     with pytest.raises(RunMismatchError, match="privacy budget"):
         run(tmp_path, options | {"rounds": 2})

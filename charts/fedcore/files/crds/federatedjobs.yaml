@@ -626,28 +626,24 @@ spec:
                   compareUpdates: false
                 properties:
                   algorithm:
-                    description: '``fedavg``: the mean of the updates, weighted by samples. ``fedavgm``, ``fedadam``, ``fedyogi`` and ``fedadagrad``: a server
-
-                      optimizer step from the global model towards the mean. ``trimmedmean``: the mean without the smallest and largest values, which is
+                    description: '``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without the smallest and largest values, which is
 
                       robust to a few bad updates. The result does not depend on the order of arrival.'
                     type: string
-                    enum: [fedavg, fedavgm, fedadagrad, fedadam, fedyogi, trimmedmean]
+                    enum: [fedavg, trimmedmean]
                     default: fedavg
                   serverOptimizer:
-                    description: 'Optimizer that steps from the global model towards the result of ``algorithm``, which must be ``fedavg`` or ``trimmedmean``.
-
-                      ``parameters`` then holds the parameters of both.'
+                    description: Optimizer that steps from the global model towards the result of ``algorithm``. Without one, that result is the next model.
                     type: string
                     enum: [fedavgm, fedadagrad, fedadam, fedyogi]
                   parameters:
-                    description: 'Parameters of the algorithm. ``fedavgm`` has ``learningRate`` (default 1) and ``momentum`` (0.9). The adaptive ones have
+                    description: 'Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end
 
-                      ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
+                      (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and
 
-                      ``trimmedmean`` has ``trim``, the fraction dropped at each end (0.2), and ``group``, the number of updates that are averaged
+                      ``momentum`` (0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not
 
-                      first (2).'
+                      for ``fedadagrad``) and ``tau`` (0.001).'
                     type: object
                     maxProperties: 16
                     default: {}
@@ -1006,8 +1002,6 @@ spec:
               rule: '!(has(self.task.script) && has(self.simulation))'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the other updates; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'aggregation.serverOptimizer cannot be used with aggregation.algorithm fedavgm or fedadagrad or fedadam or fedyogi: it needs an aggregate to step towards, but that algorithm is already a server optimizer; remove one of the two'
-              rule: '!(has(self.aggregation.serverOptimizer) && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''fedavgm'', ''fedadagrad'', ''fedadam'', ''fedyogi''])'
             - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'aggregation.compareUpdates cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
