@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, cast
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 
+from fedcore._util.process.log import log_repeated
 from fedcore.http_server.errors import HttpError
 from fedcore.http_server.limits import TimeBudget
 
@@ -281,10 +282,12 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         if self.lacks_tls:
             refusal = plain_text_refusal()
             self.report_refusal(refusal.reason)
-        elif isinstance(exc, LineTooLong):
-            refusal = HttpError(431, f"the request headers exceed {self.limits.head_bytes} bytes")
         else:
-            refusal = HttpError(status, message or "this is not HTTP")
+            log_repeated("request_refused", "", reason="malformed", address=self.address)
+            if isinstance(exc, LineTooLong):
+                refusal = HttpError(431, f"the request headers exceed {self.limits.head_bytes} bytes")
+            else:
+                refusal = HttpError(status, message or "this is not HTTP")
         response = refusal.to_response()
         response.force_close()
         response.headers["Connection"] = "close"

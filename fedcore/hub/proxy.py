@@ -12,7 +12,7 @@ from fedcore.http_server.connection import connection_of
 from fedcore.http_server.server import AUTHENTICATED_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import AsyncIterator, Mapping
 
 _NOT_FORWARDED = frozenset({"connection", "expect", "host", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"})
 
@@ -34,7 +34,7 @@ async def forward(session: ClientSession, request: web.Request, url: str | None)
     if url is None:
         return unavailable
     connection = connection_of(request)
-    body = RequestBody(request).chunks() if request.body_exists else None
+    body = _stream(RequestBody(request)) if request.body_exists else None
     headers = _end_to_end(request.headers)
     response = web.StreamResponse()
     try:
@@ -55,6 +55,12 @@ async def forward(session: ClientSession, request: web.Request, url: str | None)
             return unavailable
         connection.abort()  # the body is incomplete
     return response
+
+
+async def _stream(body: RequestBody) -> AsyncIterator[bytes | memoryview]:
+    yield b""  # aiohttp holds the headers back until the first chunk, but the coordinator may refuse the request without its body
+    async for chunk in body.chunks():
+        yield chunk
 
 
 def _end_to_end(headers: Mapping[str, str]) -> dict[str, str]:
