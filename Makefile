@@ -63,18 +63,20 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
-test: $(VENV)/.dev bytecode ## Run the checks, the tests in one process, and one real job for each kind of process (three minutes)
-	@$(MAKE) $(TOGETHER) lint imports types test-fast
-	@echo "left out: tests that start processes (make test-all), need a Kubernetes (make e2e) or further packages (make examples), or take minutes (make test-long)"
+test: $(VENV)/.dev bytecode ## Run the linter, the import rules, the quick tests, and one real job for each kind of process (two minutes)
+	@$(MAKE) $(TOGETHER) lint imports test-fast
+	@echo "left out: mypy and the tests that start processes or take longer (make test-all), and those that need a Kubernetes (make e2e) or further packages (make examples), or take minutes (make test-long)"
 
-test-all: test ## Also run the tests with processes: faults, browsers, the docs' commands; with CI=true also those on a Kubernetes
+test-all: test ## Also run mypy and the slower tests: faults, browsers, the docs' commands; with CI=true also those on a Kubernetes
 	@$(MAKE) --no-print-directory test-slow
 
+# Files that belong to another tier as a whole are not even imported.
+OTHER_TIERS = $(shell grep -rlE --include 'test_*.py' '^pytestmark = .*mark\.(slow|apiserver|e2e|examples|long)' tests)
 test-fast:
-	$(PYTEST) --quiet -m "not (slow or apiserver or $(ELSEWHERE))" --numprocesses $(CORES) $(BY_FILE)
+	@$(PYTEST) --quiet -m "not (slow or apiserver or $(ELSEWHERE))" --numprocesses $(CORES) $(BY_FILE) $(OTHER_TIERS:%=--ignore %)
 
 test-slow: $(VENV)/.dev optional bytecode $(if $(CI),programs)
-	@$(MAKE) $(TOGETHER) test-without-nodes $(if $(CI),test-with-nodes)
+	@$(MAKE) $(TOGETHER) types test-without-nodes $(if $(CI),test-with-nodes)
 
 MARKS := slow $(if $(CI),or,and not) apiserver
 test-without-nodes:

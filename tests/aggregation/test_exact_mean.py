@@ -88,6 +88,7 @@ def rounds(draw):
     return code, updates, draw(st.lists(st.integers(1, 2**29 - 1) | st.integers(1, 9), min_size=count, max_size=count))
 
 
+@pytest.mark.slow
 @given(rounds(), st.randoms(use_true_random=False))
 def test_mean_of_any_finite_values_is_rounded_once_in_any_order(files, one, random):
     code, updates, samples = one
@@ -106,12 +107,14 @@ def test_a_subnormal_float64_mean_is_rounded_once(files):
     assert mean_of(files, np.zeros(1, np.uint64), updates, [3, 2], code="F64").view(np.uint64).tolist() == [low]
 
 
+@pytest.mark.slow
 @given(rounds())
 def test_what_no_worker_changes_stays_as_it_is(files, one):
     code, (first, *_), samples = one
     assert mean_of(files, first, [first] * len(samples), samples, code=code).tobytes() == first.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batched", [False, True], ids=["one by one", "in batches"])
 def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
     base = files.base(model(0), **OPTIONS)
@@ -135,6 +138,7 @@ def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
     assert len(digests) == 1
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_integer_means_are_exact_and_rounded_half_to_even(files, data):
     dtype = data.draw(st.sampled_from([np.int8, np.uint8, np.int32, np.int64, np.uint64]))
@@ -213,6 +217,7 @@ def test_unreadable_file_makes_the_sums_unusable(files):
         mean.pieces()
 
 
+@pytest.mark.slow
 def test_lanes_last_updates_and_reused_memory_do_not_change_the_version(files):
     base = files.base(large(0))
     updates = [files.update(large(seed), seed) for seed in range(1, 5)]

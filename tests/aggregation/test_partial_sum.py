@@ -35,6 +35,7 @@ def saved(files, mean):
     return StoredFile(files.checked(bytes(out)), files.read_at(bytes(out)))
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 2**32 - 1), st.floats(0, 15), st.lists(st.tuples(st.integers(1, 2**29 - 1), st.integers(0, 2)), min_size=1, max_size=6)
 )

@@ -25,6 +25,7 @@ def test_version(invoke):
     assert invoke("--version").stdout == f"fedcore {__version__}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -70,6 +71,7 @@ def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
     assert done.stdout == "[]\n", done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [

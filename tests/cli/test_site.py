@@ -63,6 +63,7 @@ def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_pat
     assert "trust" not in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slots", "workers", "members", "per_round", "said"),
     [
@@ -156,6 +157,7 @@ TREES = {"target": "ill", "objective": "binary", "features": "age"}
 CURVES = {"model": "kaplan-meier", "formula": "Surv(age, ill) ~ 1", "binWidth": "7", "maxTime": "70"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entrypoint", "parameters", "warning"),
     [
@@ -183,6 +185,7 @@ def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(si
         rules.admit_offer(rules.jobs[0], offer.model_copy(update={"indexes": (0, 1)}))
 
 
+@pytest.mark.slow
 def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_path):
     (tmp_path / "stays.csv").write_text("1;63,5;-9\n2;44,0;200\n")
     table = [
@@ -222,6 +225,7 @@ def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
     assert (site("allow-code", "--off")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (0, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["study", "another-study"])
 def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(site, tmp_path, name):
     job = yaml.safe_load(JOB) | {"metadata": {"name": name}}

@@ -137,6 +137,7 @@ def test_local_files_need_no_policy(fedcore, tmp_path):
     assert columns["dose"]["mean"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
@@ -153,6 +154,7 @@ def test_a_file_without_statistics_is_refused(fedcore, tmp_path, name, content, 
     assert fedcore("stats", "nowhere").exit_code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "code", "message"),
     [

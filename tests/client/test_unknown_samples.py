@@ -36,6 +36,7 @@ def run(folder, options):
     return run_job(Scenario(0, spec, Faults()), folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"security.secureAggregation.mode": "required"}, {"workers.sites": True}, SIMULATED],

@@ -18,6 +18,7 @@ they fail.
 """
 
 import fcntl
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -46,7 +47,9 @@ MARKERS = ("apiserver", "e2e")
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run tests on a cluster last, so that a mistake shows early, and give them their own time: starting one is not charged to it."""
-    items.sort(key=_rank)
+    # Among them, those that share the operator's release come last. Others install releases of their own; see `without_release`.
+    with_operator = {item.path for item in items if "operator" in getattr(item, "fixturenames", ())}
+    items.sort(key=lambda item: (_rank(item), item.path in with_operator))
     for item in items:
         if _rank(item) and not item.get_closest_marker("timeout"):
             seconds = LONG_SECONDS if item.get_closest_marker("long") else TEST_SECONDS
@@ -129,6 +132,35 @@ def namespace(cluster: Kubernetes) -> Iterator[str]:
     """A restricted namespace for one test."""
     with cluster.namespace() as name:
         yield name
+
+
+@contextmanager
+def without_release(cluster: Kubernetes) -> Iterator[LocalCluster]:
+    """Lend the session's cluster to tests that install the chart themselves, and remove afterwards what they have added."""
+    if not isinstance(cluster, LocalCluster):
+        pytest.skip("installs and removes the CRDs; the cluster of FEDCORE_E2E_KUBECONFIG is not ours")
+    assert not _releases(cluster), "this test has to run before those with the fixture `operator`"
+    namespaces = set(cluster.kubectl("get", "namespaces", "--output=name").split())
+    try:
+        yield cluster
+    finally:
+        uninstall_all(cluster)
+        added = set(cluster.kubectl("get", "namespaces", "--output=name").split()) - namespaces
+        if added:
+            cluster.kubectl("delete", *added, "--ignore-not-found")
+
+
+def uninstall_all(cluster: Kubernetes) -> None:
+    """Remove all jobs, releases and CRDs of FedCore."""
+    if "federatedjobs" in cluster.kubectl("get", "crd", "--output=name"):
+        cluster.kubectl("delete", "federatedjobs", "--all", "--all-namespaces", "--wait=false")
+    for release in _releases(cluster):
+        cluster.helm("uninstall", release["name"], f"--namespace={release['namespace']}", "--wait", "--timeout=180s")
+    cluster.kubectl("delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--ignore-not-found")
+
+
+def _releases(cluster: Kubernetes) -> list[dict[str, str]]:
+    return json.loads(cluster.helm("list", "--all-namespaces", "--output=json"))
 
 
 @contextmanager

@@ -5,7 +5,7 @@ import pytest
 
 from tests.cluster.commands import PATIENCE, wait_until
 
-pytestmark = pytest.mark.apiserver
+pytestmark = [pytest.mark.apiserver, pytest.mark.long]
 
 
 STARTER = """

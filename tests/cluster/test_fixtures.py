@@ -30,6 +30,7 @@ def kubeconfig(tmp_path):
     return path
 
 
+@pytest.mark.long
 @pytest.mark.apiserver
 def test_an_unknown_context_is_refused(kubeconfig, tmp_path, apiserver, monkeypatch):
     monkeypatch.setattr(fixtures, "_tool", apiserver.kubectl_program.with_name)
@@ -37,6 +38,7 @@ def test_an_unknown_context_is_refused(kubeconfig, tmp_path, apiserver, monkeypa
         fixtures.existing_cluster(kubeconfig, "staging", tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.apiserver
 def test_nothing_but_the_named_context_is_visible_to_tests(kubeconfig, tmp_path, apiserver, monkeypatch):
     monkeypatch.setattr(fixtures, "_tool", apiserver.kubectl_program.with_name)

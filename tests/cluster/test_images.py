@@ -21,6 +21,7 @@ def checkout(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_an_image_is_another_one_when_anything_that_enters_it_changes(checkout):
     seen = {images.fingerprint("operator")}
     for name in ("fedcore/spec/models.py", "requirements.lock", "images/install.py", "images/build.py", "images/operator/Dockerfile"):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.cluster.kubernetes import is_established
 
-pytestmark = pytest.mark.apiserver
+pytestmark = [pytest.mark.apiserver, pytest.mark.long]
 
 
 def test_a_new_crd_is_not_established_until_the_server_says_so(apiserver):

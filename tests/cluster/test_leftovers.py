@@ -13,7 +13,7 @@ from tests.cluster.commands import PATIENCE, wait_until
 from tests.cluster.fixtures import start_lock
 from tests.cluster.slots import leftovers, reap
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(600)]
 
 STARTER = """
 import sys

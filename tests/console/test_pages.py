@@ -73,6 +73,7 @@ def test_opening_a_request_starts_its_trial_and_the_page_reloads_only_while_it_h
     assert site.look().state == "approved"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "table",
     [
@@ -179,6 +180,7 @@ def test_the_code_is_compared_with_the_last_review_and_unreadable_files_are_flag
     assert site.get(re.search(r'href="([^"]*b.bin)"', page.html)[1]).html == "\0"
 
 
+@pytest.mark.slow
 def test_a_risky_release_needs_an_explicit_confirmation(site):
     site.ask()
     path, log, question = (
@@ -229,6 +231,7 @@ def test_an_approval_can_be_withdrawn_after_the_end(site):
     assert (site.ask(restarts=1, phase="Running").state, site.started) == ("declined", ["worker-0"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "tag", "said"),
     [
@@ -245,6 +248,7 @@ def test_the_history_says_how_a_job_ended(site, end, tag, said):
     assert said in site.get(RECEIPT).text
 
 
+@pytest.mark.slow
 def test_the_status_follows_the_job(site):
     site.ask(phase="Queued")
     assert site.get().text.endswith("Needs your decision")

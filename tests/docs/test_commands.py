@@ -58,6 +58,7 @@ def test_blocks_say_what_they_are(page):
             json.loads(block.text)
 
 
+@pytest.mark.slow
 def test_the_command_line_reference_is_current():
     assert (REPOSITORY / "docs/reference/cli.md").read_text(encoding="utf-8") == cli_page.page(), "run `make cli`"
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from images.build import CHART_VALUES
-from tests.cluster.fixtures import own_cluster
+from tests.cluster.fixtures import uninstall_all, without_release
 from tests.cluster.images import reference
 from tests.docs.pages import Block, pages
 from tests.docs.session import SHELL, run
@@ -28,9 +28,9 @@ EKS = ("## 1. What you need", "## 3. Images", "## 5. The operator", "## 6. A fir
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    with own_cluster(2) as running:
-        for node, capacity in zip(running.nodes, ("ON_DEMAND", "SPOT"), strict=True):  # as on EKS
+def cluster(cluster):
+    with without_release(cluster) as running:
+        for node, capacity in zip(running.nodes, ("ON_DEMAND", "SPOT", "SPOT"), strict=True):  # as on EKS
             running.kubectl("label", "node", node, f"eks.amazonaws.com/capacityType={capacity}")
         yield running
 
@@ -59,10 +59,7 @@ def typed(cluster, tmp_path):
         return session.said
 
     yield typed
-    cluster.kubectl("delete", "fj", "--all", "--all-namespaces", "--ignore-not-found", "--wait=false")
-    for release in yaml.safe_load(cluster.helm("list", "--all-namespaces", "--output=yaml")):
-        cluster.helm("uninstall", release["name"], f"--namespace={release['namespace']}", "--wait", "--timeout=180s")
-    cluster.kubectl("delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--ignore-not-found")
+    uninstall_all(cluster)
 
 
 def values():

@@ -10,7 +10,11 @@ from tests.e2e.conftest import CHART
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import apply_slow_job
 
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes")]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.skipif(not suits_the_cluster(), reason="the gang scheduler is for another Kubernetes"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from fedcore.tables import read_table
 from support.console import approve
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
-from tests.cluster.fixtures import own_cluster
+from tests.cluster.fixtures import without_release
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e import study
@@ -78,9 +78,8 @@ class Outside:
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    """Not the session's: its release serves all namespaces."""
-    with own_cluster(2) as started:
+def cluster(cluster):
+    with without_release(cluster) as started:
         yield started
 
 

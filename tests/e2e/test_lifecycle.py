@@ -14,7 +14,7 @@ import yaml
 from fedcore.protocol.auth.certificates import authority
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
-from tests.cluster.fixtures import own_cluster
+from tests.cluster.fixtures import uninstall_all, without_release
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import CHART, own_images
@@ -23,7 +23,6 @@ from tests.e2e.jobs import apply_job
 
 pytestmark = pytest.mark.e2e
 
-NODES = 2
 OLD = "0.0.9"
 NEW_FIELD = "ttlSecondsAfterFinished"
 """The older CRD lacks it."""
@@ -35,9 +34,8 @@ OPERATOR = "app.kubernetes.io/component=operator,pod-template-hash"
 
 
 @pytest.fixture(scope="module")
-def cluster():
-    """Not the session's: its release serves all namespaces."""
-    with own_cluster(NODES) as running:
+def cluster(cluster):
+    with without_release(cluster) as running:
         yield running
 
 
@@ -45,9 +43,7 @@ def cluster():
 def releases(cluster):
     """Remove what a test that failed left: a release would serve the jobs of the next one."""
     yield
-    for release in json.loads(cluster.helm("list", "--all-namespaces", "--output=json")):
-        cluster.helm("uninstall", release["name"], f"--namespace={release['namespace']}", "--wait", "--timeout=180s")
-    cluster.kubectl("delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--ignore-not-found")
+    uninstall_all(cluster)
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.cluster.registry import registry
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.pods import Pod, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SMALL = ("operator", "coordinator", "worker-numpy")
 TAG = "pushed"

@@ -32,6 +32,7 @@ def outcome(folder, spec, crashes=()):
     return (summary, files), record.summary["coordinator_restarts"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 100), marks=pytest.mark.long)], ids=["few", "many"])
 @pytest.mark.parametrize("secure", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("reason", STOPS)

@@ -47,6 +47,7 @@ def run(folder, errors, options=None, *traits):
     return run_job(Scenario(0, spec, Faults()), folder).summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failure", "traits"), [(math.nan, ["pooled"]), (math.nan, []), (math.inf, [])])
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
 def test_a_model_that_fails_at_one_site_reaches_no_target_and_is_not_the_best(tmp_path, options, failure, traits):

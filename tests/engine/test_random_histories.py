@@ -472,4 +472,5 @@ Rounds.TestCase.settings = settings(
     max_examples=EXAMPLES, stateful_step_count=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much]
 )
 TestRounds = Rounds.TestCase
-TestRounds.pytestmark = [pytest.mark.timeout(600)]  # a broken invariant is shown by its shortest history, which takes a while to find
+# A broken invariant is shown by its shortest history, which takes a while to find.
+TestRounds.pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

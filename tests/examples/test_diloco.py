@@ -41,6 +41,7 @@ def by_hand():
     return from_state(model)
 
 
+@pytest.mark.slow
 def test_it_equals_the_algorithm_by_hand_and_crashes_change_no_byte(tmp_path_factory):
     calm, crashed = (
         run_job(Scenario(0, JOB, faults), tmp_path_factory.mktemp("job"))

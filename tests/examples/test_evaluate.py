@@ -21,6 +21,7 @@ def main():
     return runpy.run_path(str(SCRIPT))["main"]
 
 
+@pytest.mark.slow
 def test_it_measures_what_the_task_measures(main, tmp_path, capsys):
     worker = task(Context(0, 1, 0, {"images": "1000"}))
     weights = worker.train(worker.initial_weights(0), Work(epochs=1, seed=0, round=1)).weights

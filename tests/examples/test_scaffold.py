@@ -76,6 +76,7 @@ def disturbances(events):
     return kinds["rejected"], kinds["restart"], kinds["coordinator_resumed"]
 
 
+@pytest.mark.slow
 def test_it_reaches_the_optimum_with_sampling_rejected_updates_and_kills_and_fedavg_does_not(tmp_path):
     draw, unreliable = random.Random(0).sample, {"task.entrypoint": f"{__name__}:Unreliable", "quorum.percent": 60}
     faults = Faults(worker_crashes=set(draw(range(20, 400), 6)), coordinator_crashes=set(draw(range(20, 400), 4)))
@@ -86,6 +87,7 @@ def test_it_reaches_the_optimum_with_sampling_rejected_updates_and_kills_and_fed
     assert distance(run_in_process(FedAvg, clients, rounds=JOB["rounds"]).weights) > 1e-2  # even without sampling or faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampled", [3, 6])
 def test_disturbed_workers_give_the_bytes_of_a_simulation(tmp_path, sampled):
     # A sampled worker that is killed is replaced by another, which a simulation never does.

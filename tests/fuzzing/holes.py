@@ -1,4 +1,4 @@
-"""Measure how much the two fuzzers detect: ``python -m tests.fuzzing.holes [NAME...]`` opens former holes again, one at a time.
+"""Measure how much the two fuzzers detect: ``python -m tests.fuzzing.holes [--all] [NAME...]`` opens former holes, one at a time.
 
 Where the code around a hole has changed, the hole is opened in the form that it would take today.
 """
@@ -34,9 +34,11 @@ HOLES = {
     "a model is reused with other epochs for one site": [(_CLIENT, "self._history.epochs(self._model_sha256) or ", "")],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""
-_FIRST_LEAK = f"""
+QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965)
+"""The histories of `make test`: for each hole, the first that reveals it. If one is no longer found, search with ``--all``."""
+_FIRST_LEAK = """
 from tests.fuzzing.coordinator import play_quietly
-for seed in {HISTORIES}:
+for seed in {seeds}:
     if leak := play_quietly(seed).find_leak():
         print(f"seed {{seed}}: {{leak}}")
         break
@@ -104,23 +106,29 @@ POLICY_HOLES = {
         "strategy without masks", "a second update", [(_GATE, "self._record.recall(kind, self._key) if is_repeated else None", "None")]
     ),
 }
+QUICK_POLICY_HISTORIES = (9, 15, 32, 42, 52, 63, 90, 144, 378, 744)
+"""Like `QUICK_HISTORIES`, for the holes of the policy."""
 _FIRST_PROBLEM = """
 import re
 from tests.fuzzing.non_interference.checks import check_seeds
 from tests.fuzzing.non_interference.jobs import JOBS
-for seed in {seeds}[list(JOBS).index({hole.kind!r}) :: len(JOBS)]:
+for seed in {seeds}:
+    if list(JOBS)[seed % len(JOBS)] != {hole.kind!r}:
+        continue
     if problems := [one for one in check_seeds([seed])[0].get(seed, ()) if re.search({hole.problem!r}, one)]:
         print(f"seed {{seed}}: {{problems[0]}}")
         break
 """
 
 
-def find(name):
-    """Return the first leak that is found with this hole, or an empty string."""
+def find(name, seeds=None):
+    """Return the first leak that is found with this hole, or an empty string. By default, only the histories of `make test` are played."""
     if hole := POLICY_HOLES.get(name):
-        return run_mutated(hole.replacements, _FIRST_PROBLEM.format(seeds=HISTORIES, hole=hole)).strip()
-    return run_mutated(HOLES[name], _FIRST_LEAK).strip()
+        return run_mutated(hole.replacements, _FIRST_PROBLEM.format(seeds=seeds or QUICK_POLICY_HISTORIES, hole=hole)).strip()
+    return run_mutated(HOLES[name], _FIRST_LEAK.format(seeds=seeds or QUICK_HISTORIES)).strip()
 
 
 if __name__ == "__main__":
-    sys.exit(report(sys.argv[1:] or [*POLICY_HOLES, *HOLES], find))
+    names = [argument for argument in sys.argv[1:] if argument != "--all"]
+    seeds = HISTORIES if "--all" in sys.argv else None
+    sys.exit(report(names or [*POLICY_HOLES, *HOLES], lambda name: find(name, seeds)))

@@ -3,13 +3,20 @@
 import pytest
 
 from tests.fuzzing.coordinator import play_quietly
-from tests.fuzzing.holes import HISTORIES, HOLES, find
+from tests.fuzzing.holes import HISTORIES, HOLES, QUICK_HISTORIES, find
 from tests.support.mutations import is_applicable
 
 _BATCH = 100
 
 
-@pytest.mark.parametrize("first", [pytest.param(first, marks=[pytest.mark.long] * (first > 0)) for first in HISTORIES[::_BATCH]])
+@pytest.mark.parametrize("seed", QUICK_HISTORIES)
+def test_a_history_that_revealed_a_former_hole_decodes_no_update(seed):
+    assert not play_quietly(seed).find_leak(), f"replay: python -m tests.fuzzing {seed}"
+
+
+@pytest.mark.parametrize(
+    "first", [pytest.param(first, marks=pytest.mark.long if first else pytest.mark.slow) for first in HISTORIES[::_BATCH]]
+)
 def test_a_fuzzing_coordinator_decodes_no_update(first):
     histories = {seed: play_quietly(seed) for seed in range(first, first + _BATCH)}
     assert {seed: leak for seed, seen in histories.items() if (leak := seen.find_leak())} == {}, "replay: python -m tests.fuzzing SEED"

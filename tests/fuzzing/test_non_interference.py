@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.fuzzing.holes import HISTORIES, POLICY_HOLES, find
+from tests.fuzzing.holes import HISTORIES, POLICY_HOLES, QUICK_POLICY_HISTORIES, find
 from tests.fuzzing.non_interference.checks import check_seeds, find_shallow
 from tests.fuzzing.non_interference.jobs import JOBS
 from tests.support.mutations import is_applicable
@@ -12,8 +12,16 @@ from tests.support.mutations import is_applicable
 _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
 
 
+@pytest.mark.parametrize("seed", QUICK_POLICY_HISTORIES)
+def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
+    problems, _ = check_seeds([seed])
+    assert problems == {}, f"replay: python -m tests.fuzzing.non_interference {seed}"
+
+
 @pytest.mark.parametrize("kind", JOBS)
-@pytest.mark.parametrize("seeds", [pytest.param(one, id=str(one.start), marks=[pytest.mark.long] * (one.start > 0)) for one in _BATCHES])
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(batch, id=str(batch.start), marks=pytest.mark.long if batch.start else pytest.mark.slow) for batch in _BATCHES]
+)
 def test_records_change_no_clear_message_and_no_approval_is_exceeded(seeds, kind):
     problems, reached = check_seeds(seed for seed in seeds if list(JOBS)[seed % len(JOBS)] == kind)
     assert problems == {}, "replay: python -m tests.fuzzing.non_interference SEED"

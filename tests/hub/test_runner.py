@@ -53,6 +53,7 @@ def test_waiting_jobs_have_no_process_and_survive_a_restart(hub):
     assert hub.poll("ab") == before
 
 
+@pytest.mark.slow
 def test_an_ended_job_is_offered_until_a_site_is_done_and_runs_only_if_resumed(hub, fedcore):
     job = hub.submit("one")
     assert "has not ended" in fedcore("hub", "resume", "one", code=2)

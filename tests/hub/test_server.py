@@ -86,6 +86,7 @@ def test_a_site_can_neither_submit_nor_stop_a_job(hub):
     assert (hub.poll("a"), hub.job.read_request()) == ((offer,), request)
 
 
+@pytest.mark.slow
 def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     (before,) = hub.poll("b")
     Path("new").mkdir()

@@ -50,6 +50,7 @@ def assert_equal_to_scikit_learn(values, details, **options):
     assert reference.auc(details["roc_auc"]["x"], details["roc_auc"]["y"]) == pytest.approx(expected["roc_auc"], abs=0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch_size", "seed", "scale"), [(3, 1, 8.0), (64, 2, 1.0), (10_000, 3, 0.1), (100, 4, 12.0)])
 def test_any_batches_and_scores(batch_size, seed, scale):
     sites = [scored_task.statistics(index, batch_size, seed=seed, scale=scale) for index in SITES]
@@ -57,6 +58,7 @@ def test_any_batches_and_scores(batch_size, seed, scale):
     assert_equal_to_scikit_learn(result.values, result.details, seed=seed, scale=scale)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"security.secureAggregation.mode": "required"}, {"simulation.clients": 4, "workers.replicas": 2}], ids=str
 )

@@ -156,6 +156,7 @@ class Scored:
         return Evaluated(100, {name: getattr(metrics, name)(*self.data, from_logits=True) for name in NAMES}, independent=self.independent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeats", ["", "1"])
 @pytest.mark.parametrize("options", [{"security.secureAggregation.mode": "required"}, {"simulation.clients": 3}], ids=str)
 def test_a_restarted_job_has_the_intervals_of_the_pooled_records_unless_one_site_repeats_people(options, repeats, tmp_path):

@@ -47,6 +47,7 @@ def load(run):
     return xgboost.Booster(model_file=bytearray(run.files["model.json"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("objective", "ours", "theirs"),
     [
@@ -65,6 +66,7 @@ def test_predictions_on_binned_data_equal_those_of_xgboost(tmp_path, objective, 
     np.testing.assert_allclose(bench.predict(run.files["model.json"], table), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_who_has_which_row(tmp_path):
     table, given = bench.generate(15_000, "binary"), bench.task_parameters("binary", 4)
     training, test = table[:5000], table[5000:]
@@ -74,6 +76,7 @@ def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_w
     assert grow(sites_of(training.assign(site=np.arange(5000) % 3), tmp_path, given), given, 10).files["model.json"] == model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
 def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective):
     table, given = bench.generate(2000, objective), bench.task_parameters(objective, 3)
@@ -89,6 +92,7 @@ def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective)
     assert to_xgboost(run.weights).encode() == run.files["model.json"]
 
 
+@pytest.mark.slow
 def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(tmp_path, monkeypatch):
     class Restarting(BoostingTask):
         def histograms(self, weights, work):
@@ -117,6 +121,7 @@ def random_job(seed):
     return tables, given | {"maxDepth": str(random.integers(1, 6)), "maxBins": random.choice(["12", "300"]).item()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_neither_the_compiled_loops_nor_what_a_site_remembers_change_the_model(seed, monkeypatch):
     class Forgetful(BoostingTask):
@@ -280,6 +285,7 @@ def run_boosting(folder, options, faults=None, **parameters):
     return record, (folder / "run/results/model.json").read_bytes()
 
 
+@pytest.mark.slow
 def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_crashes(tmp_path_factory):
     sites = [{"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))} for index in range(3)]
     _, simulated = run_boosting(tmp_path_factory.mktemp("job"), {"workers.replicas": 2, "simulation.clients": 3})
@@ -290,6 +296,7 @@ def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_cras
     assert secure == simulated
 
 
+@pytest.mark.slow
 def test_early_stopping_counts_trees_and_keeps_the_best_model(tmp_path):
     record, model = run_boosting(tmp_path, {"evaluation.metric": "loss", "evaluation.patience": 2}, trees="40", learningRate="1")
     losses = [event["metrics"]["loss"] for event in record.events if event["event"] == "evaluated"]

@@ -97,6 +97,7 @@ def site_task(context):
 SITES = [{"name": f"site-{index}", "indexes": str(index), "publicKey": public_text(site_key(index))} for index in range(3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"workers.sites": SITES}, {"aggregation.serverOptimizer": "fedadam", "transport.upload": "int8"}])
 def test_the_description_survives_masks_compression_a_server_optimizer_and_crashes(context, tmp_path, options):
     job = {"rounds": 3, "task.entrypoint": f"{__name__}:site_task", "task.parameters": {"target": "ill"}, "workers.replicas": 3}

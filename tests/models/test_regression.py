@@ -60,6 +60,7 @@ def assert_equal(table, reference, alpha=0.05):
     np.testing.assert_allclose(table.iloc[:, :5], expected.loc[table.index], rtol=1e-8, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("terms", ["age + ward * x + C(stage)", "0 + ward + I(x ** 2)", "(age + x + years) ** 2 - age:x", "ward:x", "1"])
 def test_linear_regression_equals_statsmodels(rows, terms):
     run, reference = fit(rows, "linear", f"level ~ {terms}", own={"confidence": "0.9"}), smf.ols(f"level ~ {terms}", rows).fit()
@@ -126,6 +127,7 @@ def test_cox_regression_equals_lifelines(rows):
     )
 
 
+@pytest.mark.slow
 def test_cox_regression_with_further_strata_and_a_site_without_events_equals_statsmodels(rows):
     rows.loc[rows.site == 0, "died"] = 0
     table = read(fit(rows, "cox", "Surv(days, died == 1) ~ x + strata(stage) + offset(years)"))
@@ -169,6 +171,7 @@ def test_more_categories_than_the_table_holds_are_an_error(rows, monkeypatch):
         fit(rows, "kaplan-meier", "Surv(days, died) ~ code", minCategoryCount="1", **CURVES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "formula", "message"),
     [

@@ -364,6 +364,7 @@ def test_jobs_about_the_same_or_very_different_people_need_no_approval(rules, tm
 # -- what the checks cost, and what they miss ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fits", "seed"), [(4, 80), pytest.param(200, 0, marks=pytest.mark.long)])
 def test_ordinary_fits_with_skewed_predictors_keep_their_figures(fits, seed):
     """With seed 82, a full first step of the Poisson model would be declined."""

@@ -42,6 +42,7 @@ def draw_columns(random):
     return np.column_stack([columns, *chosen]), np.arange(rows) // random.choice([1, 1, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block_rows", [7, 4096])
 def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, monkeypatch):
     monkeypatch.setattr("fedcore.models.regression.blocks.BLOCK_ROWS", block_rows)
@@ -62,6 +63,7 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
     assert min(outcomes[kind] for kind in ("", "too steep", "dominates")) > 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_policy", [False, True])
 @pytest.mark.parametrize(
     "job",

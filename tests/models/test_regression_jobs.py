@@ -72,6 +72,7 @@ def assert_equal(record, reference):
     np.testing.assert_allclose(np.sqrt(np.diag(record.model["covariance"])), reference.bse, rtol=0, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and_after_crashes(run, data):
     record, files = run("glm")
     rows = pooled(data / "glm")
@@ -88,6 +89,7 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
     assert any(event["event"] == "worker_registered" and event["attempt"] > 1 for event in disturbed.events)
 
 
+@pytest.mark.slow
 def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
     record, files = run("cox", MASKED)
     rows = pooled(data / "cox")

@@ -58,6 +58,7 @@ def recode(column, old, new):
     return ROWS.with_columns(pl.when(AT_FIRST).then(pl.col(column).replace(old, new)).otherwise(column))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SAMPLE)
 def test_a_sample_of_random_formulas_equals_r(seed):
     case = draw_case(seed)
@@ -130,6 +131,7 @@ def test_overdispersion_causes_a_warning_unless_the_errors_are_robust():
     assert "Warning" not in fit(model="poisson", formula="days ~ x", standardErrors="robust").message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "outcome"), [("linear", "level"), ("poisson", "visits"), ("cox", "Surv(days, sick)")])
 def test_heterogeneity_compares_the_sites_that_can_estimate_a_coefficient(model, outcome):
     table, job = recode("ward", "burns", "medical"), {"model": model, "formula": f"{outcome} ~ x + ward"}
@@ -141,6 +143,7 @@ def test_heterogeneity_compares_the_sites_that_can_estimate_a_coefficient(model,
         assert q == pytest.approx((((estimates - np.average(estimates, weights=errors**-2)) / errors) ** 2).sum(), abs=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [COX, LOGISTIC, LOGISTIC | {"model": "poisson"}])
 @pytest.mark.parametrize("spared", [AT_FIRST, AT_FIRST & (pl.col("ward") == "medical")], ids=["no events", "separation"])
 def test_heterogeneity_leaves_out_a_site_without_estimates(job, spared):
@@ -149,6 +152,7 @@ def test_heterogeneity_leaves_out_a_site_without_estimates(job, spared):
     assert "leaves out 1 site" in run.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [COX, LOGISTIC | {"model": "poisson"}])
 def test_sites_with_policies_give_the_same_diagnostics(job, tmp_path):
     job = job | {"standardErrors": "clustered", "heterogeneity": "true"}
@@ -265,6 +269,7 @@ def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_pa
             evaluate(model, ROWS, own, **LOGISTIC)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_policy", [False, True])
 @pytest.mark.parametrize(
     "job",

@@ -103,6 +103,7 @@ def test_counts(undisturbed):
     assert undisturbed.pods == {}, "the job was deleted after its time to live"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill_after", range(1, 12))
 def test_kills_change_nothing(undisturbed, kill_after):
     cluster, kills = run(kill_after)

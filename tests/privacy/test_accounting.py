@@ -31,6 +31,7 @@ def test_with_sampling_opacus_agrees():
     assert compute_epsilon(history, 1e-5) == pytest.approx(opacus_epsilon(history, 1e-5) - 0.01, abs=0.002)
 
 
+@pytest.mark.slow
 def test_the_noise_uses_the_budget_and_no_more():
     noise = calibrate_noise(0.1, 100, 1.0, 1e-6)
     assert 0.995 < compute_epsilon([steps(0.1, noise, 10)] * 10, 1e-6) <= 1.0
@@ -46,6 +47,7 @@ def test_steps_with_and_without_sampling_compose():
     assert compute_epsilon(history, 1e-5) == pytest.approx(opacus_epsilon(history, 1e-5) - 0.01, abs=0.002)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("audit", AUDITS)
 @pytest.mark.parametrize(("epsilon", "trials"), [(1.0, 100), pytest.param(3.0, 4000, marks=pytest.mark.long)])
 def test_a_planted_record_or_patient_is_found_only_without_noise(audit, epsilon, trials):

@@ -40,6 +40,7 @@ def test_the_noise_is_as_large_as_charged():
     assert (np.mean(found), np.std(found)) == (pytest.approx(0.5, abs=0.001), pytest.approx(0.5 * 10 * 2 / 1000, rel=0.06))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [-1.0, 5.0])
 def test_the_mean_over_many_workers_is_unbiased_at_the_ends_of_the_range(value, monkeypatch):
     random = np.random.default_rng(0)

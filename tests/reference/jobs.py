@@ -19,7 +19,10 @@ from fedcore.spec import Spec
 from tests.reference.model import OPTIMIZERS, Job
 from tests.reference.task import TRAITS
 
-SHORT_RUN, LONG_RUN = range(200), range(10_000)
+QUICK_RUN = range(12)
+"""The seeds of `make test`. They find every bug in mutations.py."""
+SHORT_RUN = range(200)
+LONG_RUN = range(10_000)
 """The seeds of ``make test`` and ``make test-long``."""
 
 _STRATEGIES = {

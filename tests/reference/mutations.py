@@ -5,7 +5,7 @@ Each bug goes into a temporary copy of the package, and the jobs of ``make test`
 
 import sys
 
-from tests.reference.jobs import SHORT_RUN
+from tests.reference.jobs import QUICK_RUN
 from tests.support.mutations import report, run_mutated
 
 MUTATIONS = {
@@ -44,7 +44,7 @@ MUTATIONS = {
 """For each bug: the file, the correct text, and its replacement."""
 _FIRST_DIFFERENCE = f"""
 from tests.reference.compare import check_seed
-for seed in {SHORT_RUN}:
+for seed in {QUICK_RUN}:
     try:
         check_seed(seed)
     except AssertionError as error:

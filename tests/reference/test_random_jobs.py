@@ -2,8 +2,9 @@
 
 import pytest
 
+from support.tiers import slow_except
 from tests.reference.compare import check, check_seed, run
-from tests.reference.jobs import LONG_RUN, SHORT_RUN, Faults, Scenario, draw, expand
+from tests.reference.jobs import LONG_RUN, QUICK_RUN, SHORT_RUN, Faults, Scenario, draw, expand
 from tests.reference.mutations import MUTATIONS, find
 from tests.reference.regressions import REGRESSIONS
 from tests.support.mutations import is_applicable
@@ -11,17 +12,18 @@ from tests.support.mutations import is_applicable
 _BATCH = 100
 
 
-@pytest.mark.parametrize("seed", SHORT_RUN)
+@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, QUICK_RUN))
 def test_job_equals_the_reference(seed):
     check_seed(seed)
 
 
-@pytest.mark.parametrize("seed", SHORT_RUN[::4])
+@pytest.mark.parametrize("seed", slow_except(SHORT_RUN[::4], SHORT_RUN[:1]))
 def test_job_equals_the_reference_with_all_large_buffers_on_disk(seed, monkeypatch):
     monkeypatch.setattr("fedcore._util.files.scratch.MAX_IN_MEMORY_BYTES", 0)
     check_seed(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", REGRESSIONS, ids=lambda scenario: scenario.seed)
 def test_job_that_once_differed_equals_the_reference(scenario):
     check(scenario)
@@ -36,7 +38,7 @@ def test_many_jobs_equal_the_reference(first):
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", MUTATIONS)
-def test_the_short_run_finds_a_former_bug(bug):
+def test_the_quick_run_finds_a_former_bug(bug):
     assert find(*MUTATIONS[bug])
 
 
@@ -44,6 +46,7 @@ def test_each_former_bug_can_still_be_put_back():
     assert [bug for bug, replacement in MUTATIONS.items() if not is_applicable([replacement])] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["off", "required"])
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
     options = {"quorum.percent": 75, "workload.minEpochs": 1.0, "security.secureAggregation.mode": mode}
@@ -52,6 +55,7 @@ def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_give
     assert record.accepted[3] == {1, 2, 3}
 
 
+@pytest.mark.slow
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():
     options = {"security.secureAggregation.mode": "required", "evaluation.metric": "loss", "evaluation.target": 1e9}
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}}
@@ -59,6 +63,7 @@ def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_
         check(Scenario(0, spec, Faults(coordinator_crashes={request})))
 
 
+@pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("killed_at", [5, 10, 15, 20])
 def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_coordinator_is_killed(killed_at):
@@ -76,6 +81,7 @@ def test_diloco_with_int8_clipping_and_baselines_equals_the_reference_after_the_
     assert sum(event.get("model") == "alone" for event in record.events) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed_at", [6, 11, 16, 21])
 @pytest.mark.parametrize(
     ("strategy", "options"),
@@ -93,6 +99,7 @@ def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_ki
     assert check(Scenario(0, spec, Faults(coordinator_crashes={killed_at}))).events[-1]["resume"] == 1
 
 
+@pytest.mark.slow
 def test_a_job_with_crashes_replays_from_its_seed():
     scenario = next(one for one in map(draw, SHORT_RUN) if one.faults.coordinator_crashes and one.faults.worker_crashes)
     varying = {"time", "opened_at", "run_id"}

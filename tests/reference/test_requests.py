@@ -36,6 +36,7 @@ def requests_of_a_round(options):
     return count_requests(options, 3) - count_requests(options, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, DELTAS, DELTAS | {"strategy.entrypoint": "fedcore.strategy:FedAvg"}], ids=["weights", "deltas", "deltas of a strategy"]
 )
@@ -43,12 +44,14 @@ def test_a_round_takes_one_request(options):
     assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["Scheduled", "Steered"])
 def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
     options = DELTAS | {"strategy.entrypoint": f"tests.reference.strategies:{strategy}"}
     assert count_requests(options, 5)["download"] == count_requests(options, 1)["download"], "an unusable delta would add a download"
 
 
+@pytest.mark.slow
 def test_a_secure_round_takes_one_request_for_each_step():
     assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 3, "upload_part": 1})
 
@@ -66,6 +69,7 @@ def test_any_response_may_be_lost(options):
         check(Scenario(0, spec, Faults(lost_replies={request})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"transport.download": "int8"}], ids=["weights", "deltas"])
 def test_a_damaged_model_is_downloaded_again(options):
     def damage(*arguments, find=Attachments.find):

@@ -75,6 +75,7 @@ def test_the_latest_run_is_the_one_that_was_written_to_last(runs):
     assert find_run("latest") == Path("latest"), "one of that name is meant"
 
 
+@pytest.mark.slow
 def test_as_a_page(runs, capsys):
     page = runs.parent / "compared.html"
     assert compare(["runs/a", "runs/b", "runs/a"], as_one_object=True, html=page) == 0
@@ -90,6 +91,7 @@ def test_runs_are_named_by_what_differs(runs):
     assert titles(read_settings([runs / "a"])) == ["a"]
 
 
+@pytest.mark.slow
 def test_names_of_runs_are_text_whatever_is_in_them(runs):
     for name in ("$a^$", "_hidden", "<b>"):
         shutil.copytree(runs / "a", runs / name)
@@ -102,6 +104,7 @@ def test_names_of_runs_are_text_whatever_is_in_them(runs):
     assert "<b>" not in render(compare_page(compared, drawn))
 
 
+@pytest.mark.slow
 def test_what_is_no_run_is_said(runs, capsys):
     assert compare(["runs/a", "runs/c"], as_one_object=False, html=None) == 2
     said = capsys.readouterr()

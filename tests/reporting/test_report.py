@@ -76,6 +76,7 @@ def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     assert title == str(len(PLOTS)), "pictures that were drawn"
 
 
+@pytest.mark.slow
 def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_path, log):
     curve = {"x": [0, 0.25, 1], "y": [0, 0.75, 1]}
     details = {"roc_auc": {"kind": "roc", **curve}, "errors": {"kind": "confusion_matrix", "matrix": [[3, 1], [0, 2]]}}
@@ -101,6 +102,7 @@ def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_
     assert "No result of training alone for b: its policy does not reveal it" in html
 
 
+@pytest.mark.slow
 def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
     def fits(figure):
         figure.draw_without_rendering()
@@ -142,6 +144,7 @@ def test_a_run_that_stopped_anywhere_has_its_report(tmp_path, two_rounds, cut):
     assert ("no round was started" in html) == (cut <= 3)
 
 
+@pytest.mark.slow
 def test_a_failed_and_resumed_run_is_told_with_its_faults(tmp_path, resumed):
     html = report(run_of(tmp_path, resumed))
     for word in ("Failed: QuorumLost after 1 of 2 rounds", "the coordinator was restarted", "the deadline passed with 1 of 2 updates"):
@@ -165,6 +168,7 @@ def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
     assert rows.index("worker-5<") < rows.index("worker-3<") < rows.index("worker-0<")
 
 
+@pytest.mark.slow
 def test_one_worker_is_enough(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=1, rounds=3)))
     assert len(references(html)) == len({"round_trip", "quorum", "round_duration", "epochs", "loss"})
@@ -211,6 +215,7 @@ def test_others_are_kept_out_while_it_is_written(tmp_path):
         pass
 
 
+@pytest.mark.slow
 def test_times_of_happenings_are_those_of_the_run(tmp_path, two_rounds):
     assert f"{START + timedelta(seconds=2.3):%H:%M:%S}" in report(run_of(tmp_path, two_rounds))
 

@@ -41,6 +41,7 @@ def packed(folder):
     return {name: file.content.decode("latin-1") for name, file in read_archive(pack_results(folder), None, MAX_RESULTS_BYTES).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draws", [True, False], ids=["with matplotlib", "without"])
 def test_sites_get_the_results_but_nothing_about_a_single_site(tmp_path, two_rounds, monkeypatch, draws):
     monkeypatch.setattr("fedcore.reporting.site_results.find_spec", lambda _: draws)
@@ -52,6 +53,7 @@ def test_sites_get_the_results_but_nothing_about_a_single_site(tmp_path, two_rou
     assert [text for text in (*PRIVATE, str(tmp_path)) if text in "".join(files.values())] == []
 
 
+@pytest.mark.slow
 def test_the_organizer_sees_all_of_it_under_the_names_of_the_sites(tmp_path, two_rounds):
     write_run(tmp_path, two_rounds)
     page = write_report(tmp_path, rebuild(tmp_path)).read_text()
@@ -108,6 +110,7 @@ def test_a_metric_of_one_site_does_not_reach_the_others(tmp_path, two_rounds, mo
     assert "no best model" not in files[REPORT]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [True, False])
 def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, two_rounds, shared):
     def report(event):

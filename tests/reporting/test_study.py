@@ -50,6 +50,7 @@ def report(folder, *runs):
     return " ".join(html.unescape(re.sub("<[^>]*>", " ", page.replace("<wbr>", ""))).split())
 
 
+@pytest.mark.slow
 def test_it_has_the_results_of_a_finished_job_and_only_lists_an_unfinished_one(run, tmp_path):
     events = shutil.copytree(run, tmp_path / "unfinished") / "events.jsonl"
     events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))

@@ -70,6 +70,7 @@ def run(folder, options):
     return scores, [one for one in events if one["event"] == "baseline_missing"]
 
 
+@pytest.mark.slow
 def test_each_worker_trains_alone(tmp_path):
     scores, missing = run(tmp_path, {"coordinator.checkpoint.keep": 2})
     assert not missing
@@ -78,6 +79,7 @@ def test_each_worker_trains_alone(tmp_path):
     assert len(scores) == 6
 
 
+@pytest.mark.slow
 def test_a_simulation_adds_the_matrix_and_the_pooled_data(tmp_path):
     scores, missing = run(tmp_path, SIMULATED)
     assert not missing
@@ -88,6 +90,7 @@ def test_a_simulation_adds_the_matrix_and_the_pooled_data(tmp_path):
     assert scores["pooled", None, None] == by_hand([0, 1, 2], [0, 1, 2])
 
 
+@pytest.mark.slow
 def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     scores, missing = run(tmp_path, {"security.secureAggregation.mode": "required"})
     assert (scores, len(missing)) == ({}, 3)

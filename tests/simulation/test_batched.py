@@ -336,6 +336,7 @@ BATCHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BATCHED)
 def test_each_client_gets_the_update_that_it_gets_in_turn(simulate, case):
     batched, alone = (simulate(entrypoint(**BATCHED[case]), batched=choice, epochs=1.6, rounds=[2]) for choice in (True, False))
@@ -363,6 +364,7 @@ def test_batchnorm_stays_precise_on_images_with_a_flat_background(simulate):
     assert_close(*(simulate(entrypoint(module=module, data=data, batch_size=14), batched=choice) for choice in (True, False)))
 
 
+@pytest.mark.slow
 def test_personal_layers_go_on_from_the_last_update_that_counted(simulate):
     create = entrypoint(module=lambda: mlp(nn.BatchNorm1d(8)), share="0.*", proximal_mu=0.5)
     batched, alone = (simulate(create, batched=choice, rounds=[1, 2, 2, 3]) for choice in (True, False))
@@ -398,6 +400,7 @@ IN_TURN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", IN_TURN)
 def test_other_clients_train_in_turn_and_the_report_says_why(simulate, reason):
     batched, alone = (simulate(entrypoint(**IN_TURN[reason]), batched=choice) for choice in (True, False))
@@ -428,6 +431,7 @@ HIDDEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", HIDDEN)
 def test_what_a_batch_would_miss_is_noticed_and_no_state_advances_twice(simulate, case):
     reason, arguments = HIDDEN[case]

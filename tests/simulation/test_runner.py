@@ -37,6 +37,7 @@ def simulate(task, folder, clients="0-39", **sums):
     return runner.SimulatedClients(task, welcome(), options(folder), Pipeline(), ClientSums(clients=clients, **sums))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cyclic", [False, True], ids=["plain", "a task that refers to itself"])
 def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, cyclic):
     steps, alive = [], weakref.WeakSet()
@@ -63,6 +64,7 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
     assert (report.clients, report.samples) == (4, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_evicted_tasks_that_refer_to_themselves_stay_within_the_budget(monkeypatch, tmp_path):
     process, resident = psutil.Process(), []

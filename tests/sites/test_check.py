@@ -27,6 +27,7 @@ def check(tmp_path, monkeypatch):
     return check
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("site", "codes"), [("a", [1, 0]), ("external", [0, 1])])
 def test_the_verdict_depends_on_whether_the_site_trains(check, site, codes):
     rules = [{"evaluateOnly": True}, {"secureAggregation": "required"}]

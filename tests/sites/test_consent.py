@@ -89,6 +89,7 @@ def test_a_job_that_no_rule_names_is_tried_and_starts_after_one_approval(site):
     assert (site.approve().state, site.hub.report.states, site.started) == ("approved", {"u": "ready"}, ["worker-0"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offer", "dataset", "problem", "remedy"),
     [
@@ -218,6 +219,7 @@ def tar_with(*names, kind=tarfile.REGTYPE):
     return buffer.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "why"),
     [
@@ -335,6 +337,7 @@ def offer_with_partner(site, name, key):
     return site.steward.job(name).new_partners
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_withdrawn_approval_have_to_be_compared_again(site):
     assert offer_with_partner(site, "first", "forged")
     site.approve("first")
@@ -384,6 +387,7 @@ def test_a_withdrawal_after_the_end_is_audited(site):
     assert audited_actions(site.state_dir / "audit.jsonl") == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_every_action_is_audited_once_despite_restarts_and_an_unwritable_log(site, tmp_path, seed):
     draw, expected, logs, away = random.Random(seed), [], tmp_path / "logs", tmp_path / "away"
@@ -417,6 +421,7 @@ def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
     assert file.read_text() == "{"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("formula", "changes", "warning"),
     [
@@ -513,6 +518,7 @@ def test_with_several_hubs_a_rule_approves_only_the_jobs_of_the_hub_that_it_name
     assert site.offer(regression(rounds=10)).state == "refused", "the rule's limits apply to every hub"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(site, seed):
     """The reference is the last formula that the steward has approved, and the list of results that the site has ever had."""

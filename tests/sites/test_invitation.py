@@ -68,6 +68,7 @@ def admitted():
     return HubDirectory(Path("hub")).read().keys
 
 
+@pytest.mark.slow
 def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
     assert "no reply yet" in fedcore("hub", "sites")
     said = fedcore(*ADMIT, *replies)
@@ -101,6 +102,7 @@ def test_a_false_key_changes_the_fingerprint_or_is_noticed_by_its_owner(replies)
         assert not honest.model_copy(update={"cohort": cohort}).lists("c", key)
 
 
+@pytest.mark.slow
 def test_joining_and_admitting_again_change_nothing(replies):
     fedcore(*ADMIT, *replies)
     before = files()
@@ -111,6 +113,7 @@ def test_joining_and_admitting_again_change_nothing(replies):
     assert "is not from other" in refused(*INIT, "--hub-dir", "other")
 
 
+@pytest.mark.slow
 def test_an_automatic_approval_stays_with_its_hub(replies):
     policy = Path("a/site.yaml")
     policy.write_text(policy.read_text() + AUTOMATIC_RULE)
@@ -126,6 +129,7 @@ def test_an_automatic_approval_stays_with_its_hub(replies):
     assert "does not say for which hub" in refused(*JOIN, "a", folder="a")
 
 
+@pytest.mark.slow
 def test_sites_are_added_and_removed(replies):
     fedcore("hub", "invite", "d")
     fedcore(*JOIN, "d", folder="d")
@@ -140,6 +144,7 @@ def test_sites_are_added_and_removed(replies):
     assert "a" in admitted()
 
 
+@pytest.mark.slow
 def test_bad_invitations_are_refused(replies):
     file = Path("federation.invitation")
     text = file.read_text()
@@ -160,6 +165,7 @@ def test_bad_invitations_are_refused(replies):
     assert f"written by FedCore 9.0; this is {build_version()}" in refused(*JOIN, "a", folder="d")
 
 
+@pytest.mark.slow
 def test_bad_replies_are_refused(replies):
     fedcore(*ADMIT, replies[0])
     fedcore(*JOIN, "a", folder="stranger")

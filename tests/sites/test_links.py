@@ -75,6 +75,7 @@ def live_through_a_job(site, tamper):
         assert SECRET not in site.runner._jobs[folder.name].record.model_dump_json()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOB_FILES)
 @pytest.mark.parametrize("kind", ["link", "pipe"])
 def test_a_file_in_the_folder_of_a_job_is_replaced(site, outside, name, kind):
@@ -82,6 +83,7 @@ def test_a_file_in_the_folder_of_a_job_is_replaced(site, outside, name, kind):
     live_through_a_job(site, lambda folder: plant(folder / name, target))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOB_FOLDERS)
 def test_a_folder_of_a_job_is_replaced(site, outside, name):
     live_through_a_job(site, lambda folder: plant(folder / name, outside))

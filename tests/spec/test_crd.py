@@ -53,6 +53,7 @@ def test_no_rule_compares_optional_values():
     assert re.findall(r"\.\?[\w.?]+ [=!]= \S+", definition_yaml()) == []
 
 
+@pytest.mark.slow
 def test_the_commands_print_both():
     assert CliRunner().invoke(app, ["crd"]).stdout == definition_yaml()
     assert CliRunner().invoke(app, ["crd", "federatedsites"]).stdout == definition_yaml(SITES)

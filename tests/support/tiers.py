@@ -16,6 +16,11 @@ started = []
 """What the current test and its fixtures have started."""
 
 
+def slow_except(values, quick):
+    """Return parameters for a test, of which `make test` runs only those in ``quick``, and `make test-all` the others."""
+    return [pytest.param(value, marks=[] if value in quick else [pytest.mark.slow]) for value in values]
+
+
 def pytest_configure():
     sys.addaudithook(_note_subprocess)
     start = Launcher.start

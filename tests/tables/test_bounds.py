@@ -56,6 +56,7 @@ def test_exact_counts_have_no_caveat():
     assert not any(row.get("caveat") for name in result_files(summary) for row in rows(summary, name))
 
 
+@pytest.mark.slow
 def test_the_bounds_contain_the_pooled_truth_of_random_tables():
     random, question, checked = np.random.default_rng(0), {"x": ("a", "b", "c"), "y": "number"}, 0
 

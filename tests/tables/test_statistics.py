@@ -84,6 +84,7 @@ def review(tmp_path):
 # -- the numbers are right -----------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.floats(-1e6, 1e6) | st.none(), min_size=1, max_size=50), min_size=1, max_size=3))
 def test_mean_and_deviation_are_those_of_all_values(sites):
     tables = [pl.DataFrame({"x": values}, schema={"x": pl.Float64}) for values in sites]
@@ -296,6 +297,7 @@ def test_subtracting_the_groups_from_the_total_does_not_isolate_a_value():
     assert remainder(10) == pytest.approx(7 + 4 * 1 - 3 * 2 + 2 * 3 + 1 * 4, abs=1e-3), "the sizes are rounded to tens"
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["a", "b", "c", "d", None]), st.integers(0, 30)), min_size=1, max_size=100), st.integers(1, 8))
 def test_no_count_of_a_category_or_of_the_rest_stands_for_few_people(rows, min_count):
     values, people = map(list, zip(*rows, strict=True))
@@ -379,6 +381,7 @@ DIFFERENCES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", DIFFERENCES)
 def test_a_difference_of_two_answers_needs_a_person_to_override_a_warning(site, review, attack):
     name, secret, first, *between, last = DIFFERENCES[attack]

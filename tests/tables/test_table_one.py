@@ -55,6 +55,7 @@ def groups_of(tables):
     return [rows.filter(pl.col("stage").is_in(stages)) for stages in ([1.0, 2.0, 3.0], [1.0, 2.0], [3.0])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_cells_are_those_of_the_pooled_rows(site, seed):
     tables = [draw([seed, rows], rows) for rows in (500, 900, 2000)]
@@ -73,6 +74,7 @@ def test_cells_are_those_of_the_pooled_rows(site, seed):
     assert found["ward, n (%)"][3] == f"{np.sqrt(difference @ np.linalg.inv(covariance) @ difference):.3f}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_suppressed_counts_become_ranges_that_contain_the_truth(site, seed):
     tables = [draw([seed, rows], rows) for rows in (60, 80, 900)]

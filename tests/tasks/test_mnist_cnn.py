@@ -18,6 +18,7 @@ def test_network_has_21840_float32_parameters():
     assert {value.dtype for value in weights.values()} == {np.dtype(np.float32)}
 
 
+@pytest.mark.slow
 def test_two_epochs_on_a_thousand_images_improve_the_accuracy():
     one = worker(partition="iid")
     weights = one.initial_weights(0)

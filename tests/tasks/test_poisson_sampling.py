@@ -12,6 +12,7 @@ def starting_with(leading, rest):
     return lambda count: np.full(count // 8, leading << 11, "<u8").tobytes() if first and first.pop() else rest(count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.2, 0.7])
 def test_each_subset_has_the_probability_of_independent_draws(rate):
     source = np.random.default_rng(0).bytes

@@ -89,6 +89,7 @@ def test_memory_grows_with_what_arrives(server, spawn, base_mb, flood_bytes, siz
     assert "coordinator_unreachable" in "".join(line for line, _ in zip(process.stderr, range(4), strict=False))
 
 
+@pytest.mark.slow
 def test_polls_that_are_answered_at_once_slow_the_worker_down(server, start):
     """Each takes a tenth of a second at least."""
     polls = []

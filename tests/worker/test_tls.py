@@ -111,6 +111,7 @@ def break_trust(kind, files):
             files.issue(made=datetime.now(UTC) + 2 * DAY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "message"),
     [

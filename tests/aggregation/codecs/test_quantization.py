@@ -45,6 +45,7 @@ def test_the_coordinator_gets_the_weights_but_for_a_rounded_difference(files, ki
     assert got[: layout.header_bytes] + got[rest:] == update[: layout.header_bytes] + update[rest:]
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20), st.integers(1, 50), st.sampled_from(KINDS))
 def test_what_rounding_takes_away_comes_with_a_later_update(files, steps, rounds, kind):
     weights, state, wanted = np.zeros(len(steps), np.float32), {}, np.zeros(len(steps))

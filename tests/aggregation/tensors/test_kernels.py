@@ -46,6 +46,7 @@ def test_unusable_library_is_ignored(tmp_path, content):
     assert load(tmp_path) is None
 
 
+@pytest.mark.slow
 @compiled
 @pytest.mark.parametrize("code", ["F32", "I64"])
 @given(data=st.data(), start=st.integers(0, 130))
@@ -62,6 +63,7 @@ def test_exponents_are_the_same(code, data, start):
         assert exponents() == found
 
 
+@pytest.mark.slow
 @compiled
 @given(seed=st.integers(0, 2**32 - 1), spread=st.floats(0, 40), samples=st.lists(st.integers(1, 2**29 - 1), min_size=1, max_size=5))
 def test_versions_have_the_same_bytes(files, seed, spread, samples):
@@ -84,6 +86,7 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
         assert version() == written
 
 
+@pytest.mark.slow
 @compiled
 @given(
     arrays(
@@ -132,6 +135,7 @@ def test_packed_words_add_up_as_integers(pair, subtract, width):
         assert add() == expected
 
 
+@pytest.mark.slow
 @compiled
 @given(
     st.sampled_from([st.floats(-9, 9, width=32), st.floats(width=32, allow_nan=False)]).flatmap(

@@ -173,6 +173,7 @@ def results(ended):
         yield experiment, runs, [row for each in runs for row in experiment.rows(each)]
 
 
+@pytest.mark.slow
 def test_each_draws_and_reports_what_there_is(ended):
     for experiment, runs, rows in results(ended):
         figure = draw_figure(experiment, rows)
@@ -197,6 +198,7 @@ def test_the_page_says_what_went_wrong_and_what_is_missing(ended):
     assert (broken_off.phase, broken_off.notes) == ("Interrupted", ["Interrupted after 4 of 9 runs."])
 
 
+@pytest.mark.slow
 def test_the_same_values_give_the_same_picture(ended):
     experiment, _, rows = next(results(ended))
     assert draw_figure(experiment, rows) == draw_figure(experiment, rows)

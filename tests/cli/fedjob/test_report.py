@@ -179,6 +179,7 @@ def test_a_coordinator_that_restarts_is_waited_for_by_its_user(kubectl):
     assert caught.value.exit_code == 2
 
 
+@pytest.mark.slow
 def test_without_a_claim_the_report_has_what_the_status_holds(tmp_path, kubectl, capsys):
     rounds = [{"round": number, "seconds": "1.5", "accepted": 3, "required": 3, "late": number % 2} for number in range(16, 21)]
     metrics = [{"name": "accuracy", "value": "0.91"}]

@@ -62,6 +62,7 @@ def test_every_template_can_be_submitted(tmp_path, template):
     assert bool(shipped.requirements) == (tmp_path / "mine/requirements.txt").exists()
 
 
+@pytest.mark.slow
 def test_a_project_at_the_limit_fits_the_annotations_of_kubectl_apply(project, tmp_path):
     noise = random.Random(0).randbytes(2**20 - 8000)
     (project / "noise.bin").write_bytes(noise)

@@ -152,6 +152,7 @@ def test_head_needs_no_body(client):
     assert client.answer()[2] == b"ok\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")])
 def test_slow_head_loses_the_connection(serve, sent):
     running = serve(**hurried())
@@ -161,6 +162,7 @@ def test_slow_head_loses_the_connection(serve, sent):
         assert client.closed()
 
 
+@pytest.mark.slow
 def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
     running = serve(head_seconds=2.0)
     with running.connect() as client:
@@ -172,6 +174,7 @@ def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
         assert client.answer()[0] == 408
 
 
+@pytest.mark.slow
 def test_a_head_of_many_short_lines_is_not_read_beyond_the_limit(serve):
     running = serve(head_seconds=2.0)
     with running.connect() as client:
@@ -197,14 +200,15 @@ def test_only_a_valid_credential_keeps_the_connection(client, call, is_kept):
     assert is_kept or client.closed()
 
 
-def test_a_refusal_is_logged_with_the_address(running, client, capfd, monkeypatch):
+@pytest.mark.parametrize(("length", "status", "reason"), [(0, 401, "unauthorized"), ("many", 400, "malformed")])
+def test_a_refusal_is_logged_with_the_address(running, client, capfd, monkeypatch, length, status, reason):
     monkeypatch.setenv("FEDCORE_LOG_FORMAT", "json")
     monkeypatch.setattr("fedcore._util.process.log._repeats", Counter())
     capfd.readouterr()
-    client.request("GET", "/v1/weights/7", Authorization="Bearer guess")
-    assert client.answer()[0] == 401
+    client.request("GET", "/v1/weights/7", Authorization="Bearer guess", Content_Length=length)
+    assert client.answer()[0] == status
     logged = json.loads(capfd.readouterr().err)
-    assert (logged["event"], logged["reason"], logged["address"]) == ("request_refused", "unauthorized", "127.0.0.1")
+    assert (logged["event"], logged["reason"], logged["address"]) == ("request_refused", reason, "127.0.0.1")
 
 
 def test_a_credential_that_is_not_utf8_is_just_wrong(client):
@@ -326,6 +330,7 @@ def test_parameters_that_do_not_fit_are_named(running, client, method, params, n
     assert running.app.calls == []
 
 
+@pytest.mark.slow
 def test_only_so_many_inline_submits_at_once(serve):
     running = serve(inline_slots=1, queue_seconds=0.2)
     call, other = (encode_call("fedcore.submit", [session, 1, BIG]) for session in (SESSION, OTHERS[0]))
@@ -482,6 +487,7 @@ def test_half_an_upload_is_discarded(running):
     running.until(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
 
 
+@pytest.mark.slow
 def test_slow_upload_is_stopped(serve):
     running = serve(**hurried())
     with running.connect() as client:
@@ -491,6 +497,7 @@ def test_slow_upload_is_stopped(serve):
     assert (running.app.discarded, running.app.refusals) == (1, ["stalled"])
 
 
+@pytest.mark.slow
 def test_slow_call_is_stopped(serve):
     running = serve(**hurried())
     with running.connect() as client:
@@ -499,6 +506,7 @@ def test_slow_call_is_stopped(serve):
         assert client.reason() == (408, "stalled")
 
 
+@pytest.mark.slow
 def test_slow_reader_is_dropped(serve, tmp_path):
     running = serve(pace=MinimumRate(bytes_per_second=2**30, grace_seconds=0.2))
     running.app.weights_path = tmp_path / "w"
@@ -518,6 +526,7 @@ def test_refusal_in_mid_body_reaches_a_client_that_goes_on_sending(running, clie
     assert running.app.discarded == 1
 
 
+@pytest.mark.slow
 def test_memory_stays_bounded_whatever_is_sent(running):
     running.app.spoil = True
     tracemalloc.start()
@@ -605,6 +614,7 @@ def begun(sock):
         return False
 
 
+@pytest.mark.slow
 def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
     running = serve(download_slots=2, queue_seconds=20)
     content = bytes(50_000_000)
@@ -622,6 +632,7 @@ def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
         assert sum(begun(sock) for sock in sockets) == 1  # none of the others
 
 
+@pytest.mark.slow
 def test_bodies_in_transit_are_signs_of_life(running, client):
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=10_000_000)
     deadline = time.monotonic() + 4
@@ -661,6 +672,7 @@ def test_weights_and_ranges(running, client, tmp_path, asked, status, part):
     running.until(lambda: running.app.bytes_sent == went_out)
 
 
+@pytest.mark.slow
 def test_weights_come_whole_to_several_at_once(running, tmp_path):
     content = os.urandom(20_000_000)
     running.app.weights_path = tmp_path / "w"

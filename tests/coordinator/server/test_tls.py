@@ -99,6 +99,7 @@ def test_a_client_that_does_not_trust_is_counted(running):
     running.until(lambda: running.app.refusals == ["certificate"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sent",
     [
@@ -142,6 +143,7 @@ def test_a_client_that_goes_away_during_the_handshake_costs_nothing(running, fil
     assert "Traceback" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "counted"),
     [

@@ -48,6 +48,7 @@ def assert_same_result(continued, whole):
         assert continued.summary.get(key) == whole.summary.get(key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("stop", [{"evaluation.target": 1e9}, {"evaluation.patience": 1, "evaluation.minDelta": 1e9}], ids=str)
 def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path, options, stop):
@@ -58,6 +59,7 @@ def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path,
     assert_same_result(run(tmp_path / "parts", options), run(tmp_path / "whole", options))
 
 
+@pytest.mark.slow
 def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
     options = {"privacy.unit": "client", "privacy.epsilon": 8, "aggregation.serverOptimizer": None, "rounds": 1}
     assert run(tmp_path, options).summary["phase"] == "Succeeded"
@@ -65,6 +67,7 @@ def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
         run(tmp_path, options | {"rounds": 2})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("name", ["000002.json", "000002.optimizer", "missing"])
 def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, options, name):
@@ -81,6 +84,7 @@ def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, optio
     assert name == "missing" or (versions / "damaged" / name).exists()
 
 
+@pytest.mark.slow
 def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
     options = {"workers.sites": True}
     run(tmp_path, options | {"rounds": 2})
@@ -92,6 +96,7 @@ def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
     assert run(tmp_path, options, Faults(approved_rollback="1:2")).summary["rounds_completed"] == 3
 
 
+@pytest.mark.slow
 def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
     def fail(*_):
         raise OSError("the disk is full")
@@ -122,6 +127,7 @@ def test_client_state_is_not_reset_silently_if_the_run_goes_back_too_far(tmp_pat
     assert "the client state of round 1 is needed" in json.dumps(continued.events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("said", ["is damaged", "is needed"])
 def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, options, said):
@@ -133,6 +139,7 @@ def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, opti
     assert f"the client state of round 2 {said}" in json.dumps(continued.events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}], ids=["plain", "sites"])
 def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
     assert "workers_lost_state" not in run(tmp_path, options | {"rounds": 2}).summary

@@ -74,6 +74,7 @@ def test_a_loop_is_refused_with_the_reason(tmp_path, name):
     assert reason in summary["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_a_loop_is_accepted(tmp_path, name):
     outcome = run(tmp_path, *ACCEPTED[name])

@@ -6,6 +6,8 @@ from textwrap import indent
 
 from tests.reference.jobs import Faults, Scenario
 
+QUICK_RUN = (0, 2, 3, 17, 34)
+"""The seeds of `make test`. They find every bug in mutations.py."""
 SHORT_RUN = range(50)
 LONG_RUN = range(2000)
 RATE = 0.03

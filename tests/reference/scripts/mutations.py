@@ -5,7 +5,7 @@ Each bug goes into a temporary copy of the package, and the scripts of ``make te
 
 import sys
 
-from tests.reference.scripts.idioms import SHORT_RUN
+from tests.reference.scripts.idioms import QUICK_RUN
 from tests.support.mutations import report, run_mutated
 
 _SCRIPTS = "integrations/scripts"
@@ -44,7 +44,7 @@ MUTATIONS = {
 """For each bug, its replacements: the file, the correct text, and the wrong one."""
 _FIRST_DIFFERENCE = f"""
 from tests.reference.scripts.compare import check_seed
-for seed in {SHORT_RUN}:
+for seed in {QUICK_RUN}:
     try:
         check_seed(seed)
     except AssertionError as error:

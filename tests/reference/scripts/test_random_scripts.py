@@ -7,8 +7,9 @@ import pytest
 
 from fedcore.integrations.scripts.messages import ScriptCommand
 from support.limits import HANG_SECONDS
+from support.tiers import slow_except
 from tests.reference.jobs import Faults, Scenario
-from tests.reference.scripts.idioms import IDIOMS, LONG_RUN, SHORT_RUN, draw, write
+from tests.reference.scripts.idioms import IDIOMS, LONG_RUN, QUICK_RUN, SHORT_RUN, draw, write
 from tests.reference.scripts.mutations import MUTATIONS, find
 from tests.support.mutations import REPOSITORY
 
@@ -43,7 +44,7 @@ def job(options, **faults):
     return Scenario(0, {"rounds": 4, "workers.replicas": 1, "workload.epochs": 1, **script, **options}, Faults(**faults))
 
 
-@pytest.mark.parametrize("seed", SHORT_RUN)
+@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, QUICK_RUN))
 def test_script_equals_the_reference(seed):
     check_seed(seed)
 
@@ -57,7 +58,7 @@ def test_many_scripts_equal_the_reference(first):
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", MUTATIONS)
-def test_the_short_run_finds_a_former_bug(bug):
+def test_the_quick_run_finds_a_former_bug(bug):
     assert find(bug)
 
 
@@ -72,6 +73,7 @@ def test_the_short_run_has_every_idiom():
     assert {name: {script.idioms[name] for script in scripts} for name in IDIOMS} == {name: {*values} for name, values in IDIOMS.items()}
 
 
+@pytest.mark.slow
 def test_a_straggler_trains_fewer_whole_epochs():
     options = {"rounds": 3, "workers.replicas": 3, "quorum.percent": 66, "quorum.graceSeconds": 5, "workload.epochs": 3}
     scenario = job(options, slow={(2, 1): 30.0})

@@ -249,6 +249,7 @@ def test_a_patient_with_300_rows_changes_a_step_by_at_most_the_clip():
     assert np.linalg.norm(with_it - without) == pytest.approx(CLIP, abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
 def test_noisy_sums_lie_on_the_lattice_and_have_the_noise_that_is_charged(dtype):
     def train(multiplier):
@@ -340,6 +341,7 @@ def test_a_kept_optimizer_state_has_only_the_noisy_gradients():
     assert step(task, mechanism=lambda total, *_: 0 * total) == pytest.approx(first / 2, abs=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize("loader_workers", [0, 1])
 def test_batches_are_drawn_as_they_are_needed_and_each_step_gets_its_own(loader_workers):
