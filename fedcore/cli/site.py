@@ -220,7 +220,7 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
     from pydantic.alias_generators import to_snake
 
     key, equals, value = assignment.partition("=")
-    if not equals or key == "path":
+    if not equals or key in {"path", "person"}:
         raise ValueError(f'--format: "{assignment}" is not KEY=VALUE with a setting from docs/reference/tables.md')
     try:
         return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(("[", "{")) else value  # noqa: S506 - it makes only text

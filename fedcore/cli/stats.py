@@ -49,7 +49,7 @@ def _read(text: str, person: str | None, min_count: int) -> Summary:
         path.suffix == ".safetensors" or (path / EVENTS).exists() or not path.exists()
     )  # a run directory has CSV files too, but they are not data
     if not is_run:
-        return summarize(read_table(path), person, min_count)
+        return summarize(read_table(path, person=person), person, min_count)
     file = path if path.suffix == ".safetensors" else find_run(text, download=True) / MODEL
     try:
         return from_sums(load_file(file))

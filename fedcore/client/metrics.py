@@ -26,10 +26,10 @@ def has_one_row_per_person(context: Context) -> bool:
     if context.dataset is None or context.dataset.person is None:
         return True
     try:
-        from fedcore.tables.reading import read_table, site_table  # they need polars
+        from fedcore.tables.reading import read_site_table  # they need polars
         from fedcore.tables.statistics.summary import identify_people
 
-        people = identify_people(read_table(site_table(context), usecols=[context.dataset.person]), context.dataset.person).tolist()
+        people = identify_people(read_site_table(context, usecols=()), context.dataset.person).tolist()
         return len(set(people)) == len(people)
     except Exception:  # noqa: BLE001 - the task may read its data in a way that we cannot, which must not end the job
         log_event("no_intervals", why="the dataset has a person column, but cannot be read as a table")

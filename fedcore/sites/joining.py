@@ -104,7 +104,7 @@ def add_dataset(file: Path, name: str, path: Path | None, rules: Mapping[str, An
         if not table_format and path.suffix.lower() not in _TABLES:
             return str(path)
         try:
-            table = read_table(path, **table_format)
+            table = read_table(path, person=checked.person, **table_format)
         except ImportError as error:
             raise ValueError(str(error)) from None
         except (ValueError, OSError) as error:

@@ -13,6 +13,6 @@
 """
 
 from fedcore.tables.categories import as_categories, stored_name
-from fedcore.tables.reading import read_table, site_table
+from fedcore.tables.reading import read_site_table, read_table, site_table
 
-__all__ = ["as_categories", "read_table", "site_table", "stored_name"]
+__all__ = ["as_categories", "read_site_table", "read_table", "site_table", "stored_name"]

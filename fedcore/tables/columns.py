@@ -43,12 +43,14 @@ def convert_columns(
     declared: TableFormat,
     separator: str | None,
     *,
+    person: str | None,
     usecols: Collection[str] | None,
     float32: Collection[str],
 ) -> pl.DataFrame:
     """Apply a format to a file's columns, which ``read`` returns by name, or only to those in ``usecols``.
 
     ``separator`` is None for Parquet, whose strings are converted only if the format says so. The columns in ``float32`` are narrowed.
+    The column ``person`` is always kept, and never converted.
 
     Raises
     ------
@@ -57,17 +59,23 @@ def convert_columns(
     """
     if unknown := [name for name in [*declared.missing_in, *declared.text, *declared.numbers, *declared.dates] if name not in names]:
         raise TableError("the format names a column that the table lacks", f'{file} has no column "{unknown[0]}", which its format names')
-    wanted = [name for name in names if usecols is None or name in usecols]
+    if person in declared.numbers or person in declared.dates:
+        problem = "identifies a person, so it is read as written; remove it from numbers and dates"
+        raise TableError(f"a column {problem} in the format file", f'{file}: column "{person}" {problem} in {find_format_file(file)}')
+    wanted = [name for name in names if usecols is None or name in usecols or name == person]
     cells = {name: _mark_missing(read(name), declared) for name in names} if separator == "," else {}
     # A comma-separated file has decimal points, unless it shows otherwise.
     point_is_decimal = separator == "," and not any(
         column.str.contains(",", literal=True).any() and _is_mostly(column, column.str.contains(_number_pattern(",", ".")))
         for column in cells.values()
-        if column.name not in declared.text
+        if column.name not in declared.text and column.name != person
     )
     converted, public, private = [], [], []
     for name in wanted:
         position, column = names.index(name) + 1, cells.pop(name) if cells else _mark_missing(read(name), declared)
+        if name == person:
+            converted.append(column)
+            continue
         try:
             values = _convert(column, declared, infer=separator is not None, point_is_decimal=point_is_decimal)
             converted.append(values.cast(pl.Float32) if name in float32 and values.dtype == pl.Float64 else values)

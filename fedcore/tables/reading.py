@@ -66,7 +66,20 @@ def site_table(context: Context) -> Path:
     return path
 
 
-def read_table(path: Path | str, *, usecols: Collection[str] | None = None, float32: Collection[str] = (), **settings: Any) -> pl.DataFrame:
+def read_site_table(context: Context, *, usecols: Collection[str] | None = None, float32: Collection[str] = ()) -> pl.DataFrame:
+    """Read a worker's table with the ``person`` column of its dataset. Raise like `site_table` and `read_table`."""
+    person = None if context.dataset is None else context.dataset.person
+    return read_table(site_table(context), person=person, usecols=usecols, float32=float32)
+
+
+def read_table(
+    path: Path | str,
+    *,
+    person: str | None = None,
+    usecols: Collection[str] | None = None,
+    float32: Collection[str] = (),
+    **settings: Any,
+) -> pl.DataFrame:
     r"""Read a CSV or Parquet file, or a folder of them with the same columns.
 
     The format of ``stays.csv`` is declared in ``stays.format.yaml``, or else in ``format.yaml`` in the same folder; see
@@ -77,8 +90,11 @@ def read_table(path: Path | str, *, usecols: Collection[str] | None = None, floa
     ----------
     path : Path or str
         The file or the folder.
+    person : str, optional
+        The column that identifies a person. It is not converted, so 3.1 and 3.10, or 007 and 7, stay different. Codes for missing values
+        still apply. In a Parquet file it keeps its type, and in a folder whose files have different types it becomes String.
     usecols : collection of str, optional
-        Keep only those columns that are named here. The others are not converted, and those of a Parquet file are not even read.
+        Keep only these columns and ``person``. The others are not converted, and those of a Parquet file are not even read.
     float32 : collection of str
         Round these columns to float32 as they are read, if they would be float64. That halves their memory.
     **settings
@@ -105,8 +121,8 @@ def read_table(path: Path | str, *, usecols: Collection[str] | None = None, floa
     >>> read_table("stays.csv", separator=";").rows()
     [(61, 'north'), (None, 'south')]
     """
-    tables = _read_files(Path(path), lambda file: _read_file(file, read_format(file, settings), usecols, float32))
-    return _concatenate(tables)
+    tables = _read_files(Path(path), lambda file: _read_file(file, read_format(file, settings), person, usecols, float32))
+    return _concatenate(tables, person)
 
 
 def read_cells(path: Path) -> pl.DataFrame:
@@ -159,7 +175,9 @@ def _read_file_cells(file: Path) -> pl.DataFrame:
     return cells.select(pl.all().replace("", None))
 
 
-def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | None, float32: Collection[str]) -> pl.DataFrame:
+def _read_file(
+    file: Path, declared: TableFormat, person: str | None, usecols: Collection[str] | None, float32: Collection[str]
+) -> pl.DataFrame:
     import polars as pl
 
     from fedcore.tables.columns import convert_columns
@@ -167,7 +185,7 @@ def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | Non
 
     if file.suffix.lower() != ".parquet":
         cells, separator = read_delimited(file, declared)
-        return convert_columns(file, cells.columns, cells.get_column, declared, separator, usecols=usecols, float32=float32)
+        return convert_columns(file, cells.columns, cells.get_column, declared, separator, person=person, usecols=usecols, float32=float32)
     if unused := [name for name in ("header", "columns", "separator", "encoding") if getattr(declared, name) not in {None, ()}]:
         problem = f"{unused[0]} does not apply to Parquet files"
         raise TableError(problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}")
@@ -177,7 +195,7 @@ def _read_file(file: Path, declared: TableFormat, usecols: Collection[str] | Non
         return source.select(pl.nth(names.index(name))).collect().to_series().rechunk()
 
     names = source.collect_schema().names()
-    return convert_columns(file, names, read_column, declared, None, usecols=usecols, float32=float32)
+    return convert_columns(file, names, read_column, declared, None, person=person, usecols=usecols, float32=float32)
 
 
 def _check_same_columns(tables: dict[Path, pl.DataFrame]) -> None:
@@ -188,10 +206,10 @@ def _check_same_columns(tables: dict[Path, pl.DataFrame]) -> None:
             raise TableError(f"the files in the data folder {problem}", f"{first.name} and {file.name} {problem}")
 
 
-def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
+def _concatenate(tables: dict[Path, pl.DataFrame], person: str | None) -> pl.DataFrame:
     import polars as pl
 
-    from fedcore.tables.categories import as_float64
+    from fedcore.tables.categories import as_float64, as_text
 
     first, head = next(iter(tables.items()))
     if len(tables) == 1:
@@ -200,6 +218,8 @@ def _concatenate(tables: dict[Path, pl.DataFrame]) -> pl.DataFrame:
     columns = []
     for name in head.columns:
         parts = [table[name] for table in tables.values()]
+        if name == person and len({part.dtype for part in parts}) > 1:
+            parts = [as_text(part) for part in parts]
         filled = [part for part in parts if part.count()] or parts[:1]
         if len({(part.dtype.is_numeric(), part.dtype.is_temporal(), part.dtype == pl.Boolean) for part in filled}) > 1:
             problem = "has different types in the files of the folder; set text, numbers or dates in format.yaml"

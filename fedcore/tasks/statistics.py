@@ -39,7 +39,7 @@ class Statistics:
         _disclosure(context.parameters).enforce(rules)
         if context.data_dir is None:
             raise TaskSetupError("the worker has no data: set the dataset's path to a .csv or .parquet file, or to a folder of them")
-        releases, table = ReleaseLog.of(rules), read_table(context.data_dir)
+        releases, table = ReleaseLog.of(rules), read_table(context.data_dir, person=rules.person)
         if not set(rules.columns or question) & set(table.columns):
             raise ValueError(f"{context.data_dir} has none of the columns that are expected; its first line must contain the column names")
         if (grouping := read_grouping(context.parameters)) is None:

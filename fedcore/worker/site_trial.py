@@ -148,7 +148,7 @@ class _SiteTrial:
                         f"This site will send no statistics of the column {name}: {why}.", "If that is a mistake, correct the export."
                     )
                 elif column.categories.get(OTHERS) and not groups and self._path is not None:
-                    table = read_table(self._path) if table is None else table
+                    table = read_table(self._path, person=self._rules.person) if table is None else table
                     self._warn(*explain_others(table, name, tuple(release.question[name]), self._rules.person, self._rules.min_count))
             if release.id in {one.id for one in earlier}:
                 continue
@@ -194,8 +194,10 @@ class _SiteTrial:
         return Finding(problem=f"The job does not work with this site's data: {text}.", remedy=_ASK_ORGANIZER)
 
     def _read_columns(self) -> list[str]:
+        if self._path is None or not self._grant.disclosure.is_built_in:
+            return []
         try:
-            return read_table(self._path).columns if self._path is not None and self._grant.disclosure.is_built_in else []
+            return read_table(self._path, person=self._rules.person).columns
         except (OSError, ValueError):
             return []
 

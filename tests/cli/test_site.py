@@ -198,6 +198,7 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
         (["stays", "other.csv"], "does not exist"),
         ([*table, "--person", "patient"], "no column patient; its columns: id, age, no"),
         ([*table, "--format", "colour=red"], "colour"),
+        ([*table, "--format", "person=id"], "is not KEY=VALUE with a setting"),
         ([*table, "--allow", "all"], "allow: Input should be"),
     ]:
         code, said = site("add-dataset", *words)
@@ -214,7 +215,7 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
 
 
 def test_adding_a_dataset_says_which_columns_are_offered(site, tmp_path):
-    (tmp_path / "stays.csv").write_text("id,age,ward\n1,63,a\n")
+    (tmp_path / "stays.csv").write_text("id,age,ward\n007,63,a\n")  # only the person column may have leading zeros
     assert "offers the columns age, ward and withholds id" in site("add-dataset", "stays", "stays.csv", "--person", "id")[1]
     assert "offers the columns age and withholds id, ward" in site("add-dataset", "stays", "--columns", "age")[1]
 

@@ -16,7 +16,7 @@ from fedcore.models.boosting.rows import BoostedRows, require
 from fedcore.models.categories import MAX_WORDS, count_words, encode_categories, table_shape
 from fedcore.models.holdout import hold_out
 from fedcore.models.objectives import score_margins
-from fedcore.tables import as_categories, read_table, site_table
+from fedcore.tables import as_categories, read_site_table
 from fedcore.tables.encoding import TableEncoding
 from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
@@ -57,10 +57,7 @@ class BoostingTask:
         options = self._options = BoostingOptions.parse(context.parameters)
         options.disclosure.enforce(context.dataset)
         if table is None:
-            columns = [*options.features, options.target]
-            if context.dataset is not None and context.dataset.person is not None:
-                columns.append(context.dataset.person)
-            table = read_table(site_table(context), usecols=columns, float32=options.numeric)
+            table = read_site_table(context, usecols=[*options.features, options.target], float32=options.numeric)
         if absent := [name for name in (*options.features, options.target) if name not in table.columns]:
             raise TaskSetupError(f"the table has no column {absent[0]!r}")
         target = _read_column(table[options.target], options)

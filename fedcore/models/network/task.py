@@ -11,7 +11,7 @@ from fedcore._util.text import count
 from fedcore.models.holdout import hold_out
 from fedcore.models.network.layers import descend, forward, network_margins, new_layers
 from fedcore.models.objectives import log_probabilities, score_margins, to_predictions
-from fedcore.tables import read_table, site_table
+from fedcore.tables import read_site_table
 from fedcore.tables.categories import TREATMENTS, category_name
 from fedcore.tables.encoding import DESCRIPTION, ModelDescription, TableEncoding, select_columns
 from fedcore.tables.schema import schema_encoding
@@ -95,7 +95,7 @@ class TableNetwork:
 
         columns = tuple(dict.fromkeys([*description.features, *sources]))
         Disclosure("aggregate", columns).enforce(context.dataset)
-        table = read_table(site_table(context))
+        table = read_site_table(context)
         try:
             outcome = select_columns(table, columns).select(target).to_series()
             encoded = description.encode_target(outcome)

@@ -28,7 +28,7 @@ from fedcore.models.regression.evaluation import RegressionEvaluator
 from fedcore.models.regression.kaplan_meier import KaplanMeier
 from fedcore.models.regression.newton import Regression
 from fedcore.models.regression.settings import read_settings
-from fedcore.models.regression.site import RegressionTask
+from fedcore.models.regression.site import RegressionTask, site_limits
 from fedcore.strategy import chain
 from fedcore.tables import read_table, site_table
 from fedcore.tasks.disclosure import discloses
@@ -66,8 +66,8 @@ def task(context: Context) -> RegressionTask | RegressionEvaluator:
     """
     settings = read_settings(context.parameters)
     # A site's release log identifies the table by all its columns.
-    needed = None if context.dataset is not None else [*(settings.disclosure.columns or ()), *filter(None, [settings.limits.person])]
-    table = read_table(site_table(context), usecols=needed)
+    needed = None if context.dataset is not None else settings.disclosure.columns
+    table = read_table(site_table(context), person=site_limits(settings, context).person, usecols=needed)
     return RegressionEvaluator(table, context) if context.evaluate_only else RegressionTask(table, context)
 
 

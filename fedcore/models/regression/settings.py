@@ -95,6 +95,8 @@ def read_settings(values: Mapping[str, str]) -> RegressionSettings:
         min_category_count=parameters.integer("minCategoryCount", default.min_category_count, at_least=1),
         max_parameter_ratio=parameters.number("maxParameterRatio", default.max_parameter_ratio, above=0),
     )
+    if limits.person is not None:
+        _check_person_column(limits.person, formulas)
     parameters.text("table", "")
     parameters.finish()
     return RegressionSettings(model, formulas, times, limits, errors, has_heterogeneity, drops_unknown)
@@ -110,6 +112,14 @@ def _check_formula(formula: ModelFormula, model: str, *, is_survival: bool) -> N
         raise ValueError("a survival model has no intercept to remove")
     if not (any(terms) if model == "cox" else terms):
         raise ValueError("it has no terms to estimate")
+
+
+def _check_person_column(person: str, formulas: Mapping[str, ModelFormula]) -> None:
+    """Refuse a formula that computes with identifiers. They are text in a CSV file, so a number would silently become a category."""
+    for formula in formulas.values():
+        if person in replace(formula, strata=()).columns():
+            remedy = "to use its values in the model, copy the column under another name"
+            raise InvalidParameterError("person", person, "a column that the model uses only in strata()", remedy)
 
 
 def _as_groups(formula: ModelFormula) -> ModelFormula:
