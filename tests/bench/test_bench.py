@@ -25,7 +25,7 @@ def bench(*arguments, timeout=HANG_SECONDS):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("tls", [[], ["--tls"]], ids=["plain", "TLS"])
 def test_round(tls):
     found = bench("round", "--workers", 2, "--mb", 1, "--rounds", 3, "--repeats", 1, *tls)
@@ -57,7 +57,7 @@ def test_a_study_survives_random_faults():
     assert found["further_approvals_needed"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wire_needs_hardly_more_than_the_parameters():
     found = bench("wire", "--workers", 1, "--mb", 10)
     assert 1 <= found["up_ratio"] <= 1.01
@@ -93,7 +93,7 @@ def test_scale_costs_no_thread_per_worker():
     assert found["cost_ratio"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_masks_cost_few_bytes():
     found = bench("masks", "--mb", 1, "--repeats", 1)
     assert found["fixed32"]["masks_s"] > 0

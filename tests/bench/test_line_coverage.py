@@ -4,7 +4,7 @@ import pytest
 
 from bench.line_coverage import measure_coverage
 
-pytestmark = [pytest.mark.linux, pytest.mark.slow]
+pytestmark = [pytest.mark.linux, pytest.mark.long]
 
 MODULE = '''\
 """A docstring."""

@@ -11,6 +11,7 @@ from tests.e2e.jobs import apply_slow_job
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.long
 def test_the_text_of_an_error_is_in_the_log_of_its_pod_only(operator, cluster, namespace):
     spec = {
         "task": {"entrypoint": "canary_task:Canary", "parameters": {}},

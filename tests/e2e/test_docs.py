@@ -93,6 +93,7 @@ def test_the_quick_start_on_a_cluster(typed, cluster):
     assert "federatedjobs" not in cluster.kubectl("get", "crd", "--output=name")
 
 
+@pytest.mark.long
 def test_the_page_about_installing(typed):
     said = typed(PAGES["docs/guides/install.md"].blocks)
     assert "Phase:" in said
@@ -101,6 +102,7 @@ def test_the_page_about_installing(typed):
     assert "secret/fedcore-ca created" in said
 
 
+@pytest.mark.long
 def test_the_operator_and_a_first_job_as_on_eks(typed, cluster):
     said = typed(sections(PAGES["docs/guides/eks.md"], EKS))
     assert "federatedjob.fedcore.dev/numpy condition met" in said

@@ -100,6 +100,7 @@ def test_a_job_continues_after_failure_and_success_and_its_model_outlives_it(ope
     assert [one["round"] for one in events if one["event"] == "round_closed"] == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.long
 def test_a_strategy_keeps_its_state_when_the_coordinator_is_lost_twice(operator, cluster, namespace, tmp_path):
     code = {"env": [{"name": "PYTHONPATH", "value": "/task"}], "volumeMounts": [{"name": "task", "mountPath": "/task"}]}
     sidecar = {"name": "strategy", **code, "resources": {"requests": {"cpu": "10m"}}}

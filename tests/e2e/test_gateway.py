@@ -229,6 +229,7 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     wait_until("the cleanup", lambda: not job.pods())
 
 
+@pytest.mark.long
 def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):
     def serial():
         command = ["openssl", "s_client", "-connect", outside.url.removeprefix("https://")]

@@ -147,6 +147,7 @@ def _log(cluster, name, namespace):
     return end.log.splitlines()[-1]
 
 
+@pytest.mark.long
 def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
     job = apply_slow_job(cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 5}, hold=2)
     job.wait_quorum()

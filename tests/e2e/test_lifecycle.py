@@ -230,6 +230,7 @@ def allowed(cluster, account, namespace):
     return True
 
 
+@pytest.mark.long
 def test_two_releases_serve_their_own_namespaces_and_nothing_else(cluster, digest):
     make_namespaces(cluster, "one-system", "two-system", "y", "b", "nobody")
     cluster.kubectl("apply", "--server-side", f"--filename={REPOSITORY}/crds")

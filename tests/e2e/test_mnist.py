@@ -98,6 +98,7 @@ def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(operator,
     job.kubectl("delete", "pod/results", "--grace-period=0", "--force")
 
 
+@pytest.mark.long
 def test_clients_that_pods_simulate_give_the_model_of_a_process_for_each(operator, local_cluster, namespace, tmp_path):
     spec = yaml.safe_load((EXAMPLES / "numpy.yaml").read_text())["spec"]
     spec |= {"rounds": 3, "quorum": {"percent": 100}, "workload": {**spec.get("workload", {}), "policy": "fixed"}}

@@ -55,6 +55,7 @@ def test_without_a_volume_an_evicted_coordinator_begins_again_and_says_so(operat
     job.wait_event("RestartedFromRoundOne")
 
 
+@pytest.mark.long
 def test_an_operator_killed_again_and_again_changes_nothing(operator, cluster, namespace):
     job = apply_slow_job(cluster, namespace, "slow", {})
     operator.kill()

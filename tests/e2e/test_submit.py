@@ -112,6 +112,7 @@ def test_three_commands_bring_the_model_to_the_laptop(fedjob, cluster, namespace
     wait_until("the deletion of the project", lambda: not shipped(job))
 
 
+@pytest.mark.long
 def test_a_script_runs_from_the_shipped_folder(fedjob, tmp_path):
     folder = tmp_path / "script"
     folder.mkdir()
@@ -201,6 +202,7 @@ def index(cluster, namespace, numpy_worker_image):
         cluster.kubectl("delete", "namespace", INDEX_NAMESPACE, "--wait=false")
 
 
+@pytest.mark.long
 def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be_applied(fedjob, index, cluster, namespace, tmp_path):
     init("large", tmp_path, "glm")
     folder = tmp_path / "large"

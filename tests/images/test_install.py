@@ -70,7 +70,7 @@ def publish(name, version, *, requires="", via="fedcore-fl (pyproject.toml)", ge
     return f"{name}=={version} \\\n    --hash=sha256:{digest}\n    # via {via}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("genuine", [True, False])
 def test_a_wheel_with_another_hash_is_refused(target, genuine):
     Path("requirements.lock").write_text(publish("ours", "1.0", genuine=genuine))
@@ -79,7 +79,7 @@ def test_a_wheel_with_another_hash_is_refused(target, genuine):
     assert bool(list(target.rglob("ours.py"))) is genuine
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("needed", "suffices"), [("arrays>=1", True), ("arrays>=2", False)])
 def test_a_package_of_the_base_image_is_never_replaced(target, needed, suffices):
     """A PyTorch that was built for one numpy cannot use the arrays of another."""

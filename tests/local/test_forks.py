@@ -76,6 +76,7 @@ def probe(runs, *arguments, first="", imports="", more="[]"):
     return one, other
 
 
+@pytest.mark.long
 def test_a_fork_is_like_a_new_interpreter_and_has_no_file_of_the_runner(runs):
     _, forked = probe(runs)
     runs.run_dir.rename(runs.folder / "forked")

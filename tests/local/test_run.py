@@ -15,7 +15,7 @@ from fedcore.reporting.write_report import INSTALL_HINT
 from support.runs import hold, release
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [[], ["--no-fork"]], ids=["forks", "new interpreters"])
 def test_a_run_works_on_a_python_without_pidfd(runs, flags):
     """Conda's Python is built without these functions."""

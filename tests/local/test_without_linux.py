@@ -41,7 +41,7 @@ def runs(runs):
     return runs
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_survives_a_killed_coordinator(runs):
     """The model is large enough to be synced while it is written, and there are enough rounds to prune versions."""
     from fedcore.coordinator.storage.checkpoints import _SYNC_BYTES

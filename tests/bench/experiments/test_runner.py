@@ -14,7 +14,7 @@ import pytest
 from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 QUICK = """\
 import os
