@@ -272,13 +272,13 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         return Slow(running.app)
 
     running.app.begin_upload = upload
-    length = 256 * 1024 + 20_000
+    piece_bytes = 512 * 1024
     with running.connect() as client:
-        client.request("PUT", "/v1/uploads/3", bytes(length), **PUT)
-        client.send(bytes(60_000))  # of what comes next: enough to be taken for the rest of the body
+        client.request("PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000)
         entered.wait(20)
-        for connection in running.server._connections:
-            running.loop.call_soon_threadsafe(connection.abort)
+        client.send(bytes(20_000))  # it waits in the kernel or in asyncio, still encrypted
+        (connection,) = running.server._connections
+        running.loop.call_soon_threadsafe(connection.abort)
         go_on.set()
         running.until(lambda: running.server.connections == 0)
         running.close()
