@@ -10,7 +10,7 @@ FLWR_VERSIONS := 1.40 1.41 1.42
 EKS_VERSION := 1.35
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
-# Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests on Kubernetes take those.
+# Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests with nodes take those.
 TEST_PROCESSES ?= $(shell echo $$(($(CORES) + $(if $(CI),0,2))))
 BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 ELSEWHERE := e2e or examples or long
@@ -24,7 +24,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-with-apiserver test-without-cluster test-long examples flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report console-pictures
+.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-13s %s\n", $$1, $$2 }'
@@ -76,15 +76,13 @@ test-fast:
 	@$(PYTEST) --quiet -m "not (slow or apiserver or $(ELSEWHERE))" --numprocesses $(CORES) $(BY_FILE) $(OTHER_TIERS:%=--ignore %)
 
 test-slow: $(VENV)/.dev optional bytecode $(if $(CI),programs)
-	@$(MAKE) $(TOGETHER) types test-without-cluster $(if $(CI),test-with-apiserver test-with-nodes)
+	@$(MAKE) $(TOGETHER) types test-without-nodes $(if $(CI),test-with-nodes)
 
-test-without-cluster:
-	$(PYTEST) --quiet -m "slow and not (apiserver or $(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
+MARKS := slow $(if $(CI),or,and not) apiserver
+test-without-nodes:
+	$(PYTEST) --quiet -m "($(MARKS)) and not ($(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
-test-with-apiserver:
-	$(PYTEST) --quiet -m "apiserver and not ($(ELSEWHERE))" $$(grep -rl --include 'test_*.py' 'mark\.apiserver' tests | sort)
-
-# The tests on Kubernetes mostly wait, so they run beside the others. E2E_PROCESSES=2 starts two clusters, which starves those others on two cores.
+# The tests with nodes mostly wait, so they run beside the others. E2E_PROCESSES=2 starts two clusters, which starves those others on two cores.
 E2E_PROCESSES ?= 0
 test-with-nodes:
 	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(E2E_PROCESSES) $(BY_FILE) $$(grep -rl --include 'test_*.py' 'mark\.e2e' tests | sort)
@@ -104,7 +102,7 @@ flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, 
 	$(FLOWER)/bin/python -m pytest --quiet --capture no --timeout 900 tests/integrations/flower/test_against_flower.py
 
 e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
-	@$(MAKE) $(TOGETHER) test-with-nodes test-with-apiserver
+	@$(MAKE) $(TOGETHER) test-with-nodes test-without-nodes MARKS=apiserver TEST_PROCESSES=0
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it
 	$(BIN)/python -m tests.cluster up
