@@ -463,7 +463,7 @@ def test_the_owner_of_a_key_and_the_organiser_learn_that_somebody_else_uses_it(s
     until(lambda: any("registration_refused" in line and "worker-0" in line for line in study.coordinator.log))
     until(lambda: "another live process" in (tmp_path / "thief.log").read_text())
     until(lambda: "key_used_elsewhere" in (tmp_path / "hospital.log").read_text())
-    assert audit(tmp_path, "contested")
+    until(lambda: audit(tmp_path, "contested"))
 
 
 @pytest.mark.linux
