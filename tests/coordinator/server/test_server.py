@@ -115,7 +115,7 @@ def fault(answer):
         pytest.param("GET /v1/uploads/1 HTTP/1.1\r\nHost: a\r\n\r\n", 405, [], id="wrong method"),
         pytest.param("GET /v1/weights/-1 HTTP/1.1\r\nHost: a\r\n\r\n", 404, [], id="no such path"),
         pytest.param("GET /healthz HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\n", 400, [], id="GET with a body"),
-        pytest.param("GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 70_000 + "\r\n\r\n", 431, [], id="huge head"),
+        pytest.param("GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 32_000 + "\r\n\r\n", 431, [], id="huge header"),
         pytest.param("\x16\x03\x01 nonsense\r\n\r\n", 400, [], id="not HTTP"),
     ],
 )
@@ -123,6 +123,14 @@ def test_head_is_refused_before_any_body(running, client, head, status, counted)
     client.send(head.format(auth=f"Authorization: Bearer {SESSION}").encode())
     assert client.answer()[0] == status
     assert running.app.refusals == counted
+
+
+def test_an_endless_header_loses_the_connection(running, client):
+    client.send(b"GET / HTTP/1.1\r\nHost: a\r\nX: ")
+    # The server closes with unread bytes, so the client may get a reset instead of the response.
+    with pytest.raises((ConnectionError, ssl.SSLError)):
+        client.send(b"x" * 64 * 2**20)
+    assert running.app.refusals == []
 
 
 def test_connection_is_kept_for_further_requests(client):
