@@ -171,10 +171,10 @@ report-pictures: $(VENV)/.dev $(EXAMPLES)/.done ## Draw the report of examples/t
 	$(if $(HEART),FEDCORE_DATA=$(abspath $(HEART)) PYTHONPATH=$(CURDIR) $(BIN)/python -m tests.reporting.pictures live-page bench/heart.yaml)
 
 study-report: $(VENV)/.dev ## Run the heart study at four sites and write its report for docs/guides/study-report.md; needs HEART=folder
-	$(BIN)/python -m tests.reporting.heart_study $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
+	$(BIN)/python -m tests.analyses.study_report.heart_study $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
 
 console-pictures: $(VENV)/.dev ## Draw the pictures of docs/guides/approve.md from a real run of the study in docs/guides/federation.md
-	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.console.pictures
+	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.federation.console.pictures
 
 lock: $(BIN)/uv ## Update requirements.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --all-extras --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock

@@ -20,7 +20,7 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 from bench.figures import tell
 from bench.job import FEDCORE
-from fedcore.models.boosting.strategy import SETUP_ROUNDS
+from fedcore.analyses.boosting.strategy import SETUP_ROUNDS
 
 SITES, DEPTH = 3, 5
 NUMBERS = ["age", "income", "dose", "visits", "time", "noise"]
@@ -112,11 +112,11 @@ def _run(table: Any, objective: str, trees: int, *, secure: bool) -> tuple[bytes
     spec = {
         "rounds": SETUP_ROUNDS + trees * DEPTH,
         "strategy": {
-            "entrypoint": "fedcore.models.boosting:Boosting",
+            "entrypoint": "fedcore.analyses.boosting:Boosting",
             "methods": ["summarize", "count_categories", "count_values", "histograms"],
             "parameters": {"trees": str(trees)},
         },
-        "task": {"entrypoint": "fedcore.models.boosting:BoostingTask", "parameters": task_parameters(objective)},
+        "task": {"entrypoint": "fedcore.analyses.boosting:BoostingTask", "parameters": task_parameters(objective)},
         "workers": {"replicas": SITES, **(sites if secure else {})},
     }
     with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as temporary:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from multiprocessing.connection import Connection
 
-    from fedcore.local.credentials import RunCredentials
+    from fedcore.jobs.local.credentials import RunCredentials
 
 PIECE = 256 * 1024
 TIMEOUT_SECONDS = 300

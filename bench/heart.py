@@ -20,7 +20,7 @@ from bench.figures import spread, tell
 from bench.job import FEDCORE
 from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.run_directory import read_events
+from fedcore.runs.directory import read_events
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import psutil
 
 from bench.figures import cpu_seconds
-from fedcore.local.credentials import RunCredentials
+from fedcore.jobs.local.credentials import RunCredentials
 from fedcore.protocol.events import CheckpointWritten, Event, Listening, RoundOpened, RunFinished, parse_event
 from fedcore.protocol.reasons import Phase
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import polars as pl
 
-from fedcore.models.regression import strategy
-from fedcore.models.regression.site import RegressionTask
+from fedcore.analyses.regression import strategy
+from fedcore.analyses.regression.site import RegressionTask
+from fedcore.analyses.tables import read_table
 from fedcore.strategy import StrategyError, run_in_process
-from fedcore.tables import read_table
 from fedcore.tasks import Context, DatasetRules, DeclinedError
 
 if TYPE_CHECKING:

@@ -92,8 +92,8 @@ def _split(file: Path, folder: Path) -> dict[str, pd.DataFrame]:
 def _run(run_dir: Path, sites: int, parameters: dict[str, str], *, masked: bool = False) -> dict[str, Any]:
     spec = {
         "rounds": 50,
-        "task": {"entrypoint": "fedcore.models.regression:task", "parameters": parameters},
-        "strategy": {"entrypoint": "fedcore.models.regression:strategy", "methods": ["categories", "column_sums", "derivatives"]},
+        "task": {"entrypoint": "fedcore.analyses.regression:task", "parameters": parameters},
+        "strategy": {"entrypoint": "fedcore.analyses.regression:strategy", "methods": ["categories", "column_sums", "derivatives"]},
         "workers": {"replicas": sites},
         "quorum": {"percent": 100},
         **({"security": {"secureAggregation": {"mode": "required"}}} if masked else {}),

@@ -16,7 +16,7 @@ from bench.job import echo_job, make_certificate, start_coordinator, start_worke
 from fedcore.protocol.events import CheckpointWritten, RoundOpened
 
 if TYPE_CHECKING:
-    from fedcore.local.credentials import RunCredentials
+    from fedcore.jobs.local.credentials import RunCredentials
 
 WARM_UP = 2
 """Number of rounds before the measurement, in which files and buffers are created."""

@@ -13,7 +13,7 @@ from bench.figures import machine, spread, tell
 from bench.job import FEDCORE, ROOT
 from fedcore.protocol.events import Event, RoundClosed, RunFinished, UpdateReceived, VersionEvaluated
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.run_directory import read_events
+from fedcore.runs.directory import read_events
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

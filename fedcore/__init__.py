@@ -5,14 +5,15 @@ without notice.
 
 - `fedcore.tasks`: write a task: a worker's data, and how it trains and evaluates a model
 - `fedcore.tasks.mnist`: the demo tasks and their data
-- `fedcore.tasks.statistics`: the task that describes a site's table
+- `fedcore.analyses`: read a site's table, and encode it identically at all sites
+- `fedcore.analyses.statistics.task`: the task that describes a site's table
 - `fedcore.strategy`: write a strategy: the server's side of an algorithm
 - `fedcore.metrics`: metrics that equal those of the pooled data
-- `fedcore.models.statistics`: the strategy that pools the statistics of the sites' tables
-- `fedcore.models.regression`: regression and survival analysis from a formula
-- `fedcore.models.boosting`: gradient-boosted trees
-- `fedcore.models.network`: a neural network on tables
-- `fedcore.prediction`: apply a finished model to a table
+- `fedcore.analyses.statistics.strategy`: the strategy that pools the statistics of the sites' tables
+- `fedcore.analyses.regression`: regression and survival analysis from a formula
+- `fedcore.analyses.boosting`: gradient-boosted trees
+- `fedcore.analyses.network`: a neural network on tables
+- `fedcore.analyses.prediction`: apply a finished model to a table
 
 - `run`: trains a model on this computer, from a notebook, a script or a program
 - `Run`: a run on this computer: its rounds, its weights, and its job for a cluster
@@ -33,8 +34,8 @@ TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.loop import epochs, log
     from fedcore.integrations.scripts.trainers import federate
-    from fedcore.local.api.errors import RunError
-    from fedcore.local.api.runs import Run, run
+    from fedcore.jobs.python_api.errors import RunError
+    from fedcore.jobs.python_api.runs import Run, run
 
     __version__ = _build_version()
     """The version of FedCore, with a checksum of its sources."""
@@ -45,7 +46,7 @@ else:
         if name == "__version__":
             return _build_version()
         if name in {"Run", "RunError", "run"}:
-            from fedcore.local.api import runs
+            from fedcore.jobs.python_api import runs
 
             return getattr(runs, name)
         if name in {"epochs", "log"}:

@@ -17,8 +17,8 @@ from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
 
 limit_threads(os.environ)  # idle threads of numerical libraries spin, on cores that other tests need
-pytest_plugins = ["tests.cluster.fixtures", "support.tiers"]
-collect_ignore = [] if ON_LINUX else ["models/test_boosting.py"]  # its control, xgboost-cpu, is installed only on Linux
+pytest_plugins = ["tests.cluster.fixtures", "support.short_runs", "support.tiers"]
+collect_ignore = [] if ON_LINUX else ["analyses/test_boosting.py"]  # its control, xgboost-cpu, is installed only on Linux
 
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")
@@ -35,10 +35,12 @@ SLOW_FILES = (
     "faults/test_sites.py",
     "docs/test_commands.py",
     "reference/",
-    "local/test_live_page.py",
+    "jobs/local/test_live_page.py",
     "operator/test_random_histories.py",
-    "reporting/trackers/test_backends.py",
-    "local/",
+    "runs/trackers/test_backends.py",
+    "jobs/local/",
+    "jobs/python_api/",
+    "jobs/sweep/",
     "bench/experiments/test_runner.py",
     "bench/",
     "dashboards/test_local_run.py",

@@ -10,7 +10,7 @@ from bench.experiments.experiment import Cells, EndedRun, ExperimentRun, Row, sh
 from fedcore._util.text import count
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.run_files import worker_name
-from fedcore.reporting.tables import quantile
+from fedcore.runs.csv_tables import quantile
 from fedcore.supervision.fault_injection import Slow
 
 if TYPE_CHECKING:

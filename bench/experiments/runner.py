@@ -25,7 +25,7 @@ from fedcore._util.files.sync import write_atomically
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import JOB, REPORT
-from fedcore.reporting.run_directory import new_run_dir
+from fedcore.runs.directory import new_run_dir
 from fedcore.supervision.processes import COMMAND, child_environment
 from fedcore.supervision.signals import delay_interrupt, interruptible
 

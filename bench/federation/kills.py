@@ -21,13 +21,13 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from bench.federation.processes import HUB, LocalFederation, write_project
-from fedcore.hub.snapshot import add_job
+from fedcore.federation.hub.snapshot import add_job
 from fedcore.protocol.events import CheckpointWritten, ModelDelivered, RoundOpened, RunFinished, RunStarted
 from fedcore.protocol.run_files import EVENTS, MODEL, REPORT, RESULTS, SUMMARY
-from fedcore.reporting.run_directory import read_events
+from fedcore.runs.directory import read_events
 
 if TYPE_CHECKING:
-    from fedcore.hub.jobs import HubJob
+    from fedcore.federation.hub.jobs import HubJob
 
 _SITES, _ROUNDS, _SIZE = ("a", "b", "c"), 4, 1000
 _STALL_SECONDS = 900

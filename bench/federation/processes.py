@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from bench.ports import free_port
-from fedcore.hub.directory import HubDirectory
-from fedcore.sites.joining import add_dataset, join_federation
-from fedcore.sites.records import SiteStore
-from fedcore.sites.steward import Steward
+from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.site.joining import add_dataset, join_federation
+from fedcore.federation.site.records import SiteStore
+from fedcore.federation.site.steward import Steward
 from fedcore.spec import API_VERSION, KIND
 from fedcore.supervision.processes import COMMAND, child_environment
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.hub.jobs import HubJob
-    from fedcore.sites.records import JobRecord
+    from fedcore.federation.hub.jobs import HubJob
+    from fedcore.federation.site.records import JobRecord
 
 HUB, STEWARD = "hub", "Data Steward"
 

@@ -27,7 +27,7 @@ import yaml
 from safetensors.numpy import load_file
 
 from bench.soak import task
-from fedcore.sites.gate.audit import read_audit
+from fedcore.federation.site.gate.audit import read_audit
 
 _FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
 _ENTRYPOINT = "task:SoakTask"

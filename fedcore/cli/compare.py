@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
-from fedcore.local.runs import find_run
+from fedcore.jobs.local.runs import find_run
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw
 

@@ -16,8 +16,8 @@ from fedcore.cli.repeated_options import parse_assignments
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.hub.directory import HubDirectory
-    from fedcore.sites.invitation import Invitation
+    from fedcore.federation.hub.directory import HubDirectory
+    from fedcore.federation.invitation import Invitation
 
 _USAGE = 2
 _HUB, _INVITATION = Path("hub"), Path("federation.invitation")
@@ -51,7 +51,7 @@ def reporting_errors() -> Iterator[None]:
 
 @contextmanager
 def _opening(path: Path) -> Iterator[HubDirectory]:
-    from fedcore.hub.directory import HubDirectory
+    from fedcore.federation.hub.directory import HubDirectory
 
     with reporting_errors():
         yield HubDirectory(path)
@@ -111,8 +111,8 @@ def serve(
 
     Its jobs continue when it is restarted, even after a crash.
     """
-    from fedcore.hub.server import serve as serve_now
-    from fedcore.sites.invitation import Reply
+    from fedcore.federation.hub.server import serve as serve_now
+    from fedcore.federation.invitation import Reply
 
     with _opening(hub_dir) as hub:
         revoked = [path for path in replies or () if hub.read().has_revoked(Reply.read(path))]
@@ -178,7 +178,7 @@ def resume(
 
     Works for failed and stopped jobs. To continue a job that succeeded, increase --rounds.
     """
-    from fedcore.cli import hub_jobs
+    from fedcore.jobs import hub as hub_jobs
 
     with reporting_errors():
         raise typer.Exit(hub_jobs.resume(job, rounds, detach=detach))
@@ -201,7 +201,7 @@ def submit(
 
     Exit codes: the same as for fedcore run.
     """
-    from fedcore.cli import hub_jobs
+    from fedcore.jobs import hub as hub_jobs
 
     with _opening(hub_dir) as hub:
         job = hub_jobs.submit(hub, project, parse_assignments(assignments), _split(sites), _split(validation_sites))

@@ -31,7 +31,7 @@ _PRELOAD = (
     "fedcore.cli.main",
     "fedcore.cli.process_command",
     "fedcore.cli.warm_up",
-    "fedcore.coordinator.live_page",
+    "fedcore.reporting.views.live_page",
     "fedcore.coordinator.config",
     "fedcore.coordinator.main",
     "fedcore.client.options",
@@ -217,7 +217,7 @@ def run(
         from fedcore.cli.run import RunOptions
         from fedcore.cli.run import run as run_now
         from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
-        from fedcore.reporting.trackers import split_names
+        from fedcore.runs.trackers import split_names
         from fedcore.supervision.fault_injection import parse_kill, parse_slow
 
     kills, slows = parse_each("--kill", parse_kill, kill), parse_each("--slow", parse_slow, slow)
@@ -284,10 +284,10 @@ def evaluate(
     from fedcore._util.process.launcher import Launcher, limit_threads
 
     limit_threads(os.environ)
-    from fedcore.cli.evaluation_project import evaluation_project
     from fedcore.cli.run import RunOptions
     from fedcore.cli.run import run as run_now
-    from fedcore.local.runs import find_hub
+    from fedcore.jobs.evaluation_project import evaluation_project
+    from fedcore.jobs.local.runs import find_hub
 
     with reporting_errors(), evaluation_project(finished, project, best=best, ships=data is None, sites=sites) as made:
         if data is None:
@@ -332,7 +332,7 @@ def sweep(
     with importing():
         from fedcore.cli.sweep import SweepOptions
         from fedcore.cli.sweep import sweep as sweep_now
-        from fedcore.local.sweep.grid import parse_axis
+        from fedcore.jobs.sweep.grid import parse_axis
 
     axes, overrides = parse_each("--grid", parse_axis, grid), tuple(parse_assignments(assignments))
     raise typer.Exit(sweep_now(SweepOptions(context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir), launcher))

@@ -9,19 +9,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from fedcore._util.text import printable
-from fedcore.local.runs import find_model, find_run
-from fedcore.prediction import load_model
-from fedcore.prediction.export import export_model
-from fedcore.prediction.output import write_predictions
-from fedcore.protocol.run_files import EVENTS, MODEL
+from fedcore.analyses.prediction import load_model
+from fedcore.analyses.prediction.export import export_model
+from fedcore.analyses.prediction.output import write_predictions
+from fedcore.jobs.local.runs import find_model, find_run
+from fedcore.protocol.run_files import EVENTS, MODEL, SITE_REPORT
 from fedcore.reporting.write_report import NoRunError
-from fedcore.sites.job_folder import REPORT
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.tables.categories import Treatment
+    from fedcore.analyses.tables.categories import Treatment
 
 _USAGE = 2
 _REFUSALS = (ImportError, OSError, ValueError, NoRunError, InvalidJobError)
@@ -55,13 +54,13 @@ def export(run: str, folder: Path, *, best: bool) -> int:
 def _locate(run: str, *, best: bool) -> Path:
     """Return the model's file, given that file, a site's job folder, or anything that `find_run` accepts."""
     path = Path(run)
-    is_site_folder = not (path / EVENTS).exists() and any((path / name).exists() for name in (MODEL, REPORT))
+    is_site_folder = not (path / EVENTS).exists() and any((path / name).exists() for name in (MODEL, SITE_REPORT))
     if not (path.is_file() or is_site_folder):
         return find_model(find_run(run, download=True), best=best)
     if best:
         raise ValueError(f"--best needs a run directory, which {run} is not")
     if is_site_folder and not (path / MODEL).exists():
-        raise ValueError(f"this site has not received a model; {path / REPORT} says how the job ended")
+        raise ValueError(f"this site has not received a model; {path / SITE_REPORT} says how the job ended")
     return path / MODEL if is_site_folder else path
 
 

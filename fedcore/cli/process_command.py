@@ -45,8 +45,8 @@ def coordinator_app() -> typer.Typer:
     def start(options: CoordinatorOptions) -> int:
         limit_threads(os.environ)  # aggregation uses its own threads
         with importing():
-            from fedcore.coordinator.live_page import LivePage
             from fedcore.coordinator.main import run
+            from fedcore.reporting.views.live_page import LivePage
 
         return run(options, LivePage)
 

@@ -7,13 +7,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
-from fedcore.cli.hub_jobs import as_hub_job
-from fedcore.local.runs import current_summary, find_run
+from fedcore.analyses.study_report.jobs import StudyJob, link_jobs, read_job
+from fedcore.analyses.study_report.page import study_page
+from fedcore.jobs.hub import as_hub_job
+from fedcore.jobs.local.runs import current_summary, find_run
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.html_page import render
-from fedcore.reporting.run_directory import RunDirectoryLockedError, find_process
-from fedcore.reporting.study.jobs import StudyJob, link_jobs, read_job
-from fedcore.reporting.study.page import study_page
 from fedcore.reporting.views.final_message import closing
 from fedcore.reporting.write_report import (
     INSTALL_HINT,
@@ -24,6 +23,7 @@ from fedcore.reporting.write_report import (
     rebuild,
     write_report,
 )
+from fedcore.runs.directory import RunDirectoryLockedError, find_process
 from fedcore.spec.loading import InvalidJobError
 from fedcore.tasks.errors import InvalidParameterError
 
@@ -91,7 +91,7 @@ def report_study(runs: Sequence[str], file: Path, title: str) -> int:
 def _read_study_job(run_dir: Path) -> StudyJob:
     model = None
     with suppress(ImportError, FileNotFoundError, ValueError):  # only models on tables describe themselves
-        from fedcore.prediction import load_model
+        from fedcore.analyses.prediction import load_model
 
         model = load_model(run_dir / MODEL) if (run_dir / MODEL).stat().st_size <= _MAX_TABLE_MODEL_BYTES else None
     return read_job(run_dir, current_summary(run_dir), model)

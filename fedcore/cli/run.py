@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import psutil
 
+from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory
-from fedcore.local.bucket import open_working_copy
-from fedcore.local.job_files import find_job_file, read_project
-from fedcore.local.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
-from fedcore.local.resume import resume_command, save_command
-from fedcore.local.runner import Plan, run_job
-from fedcore.reporting.run_directory import RunDirectoryError, open_run_directory
-from fedcore.reporting.trackers import TrackerError, find_trackers
+from fedcore.jobs.local.bucket import open_working_copy
+from fedcore.jobs.local.job_files import find_job_file, read_project
+from fedcore.jobs.local.resume import resume_command, save_command
+from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.reporting.views.final_message import closing, short
 from fedcore.reporting.views.live_state import describe_clients
 from fedcore.reporting.views.plain_view import SilentView
 from fedcore.reporting.views.selection import make_view
+from fedcore.runs.directory import RunDirectoryError, open_run_directory
+from fedcore.runs.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
 from fedcore.simulation.rejections import describe_rejections, describe_unbatched
 from fedcore.spec.loading import InvalidJobError, Problem
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore._util.process.launcher import Launcher
-    from fedcore.local.runner import View
+    from fedcore.jobs.local.runner import View
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
 
@@ -116,7 +116,7 @@ def _prepare(options: RunOptions, stack: ExitStack, launcher: Launcher) -> Plan:
     path, shipped = options.job, options.job is None
     if path is None:
         name = "mnist-torch.yaml" if find_spec("torch") else "mnist-numpy.yaml"
-        path = stack.enter_context(as_file(files("fedcore.cli") / "jobs" / name))
+        path = stack.enter_context(as_file(files("fedcore.cli") / "demos" / name))
         if not options.quiet:
             kind = (
                 "a convolutional network in PyTorch"

@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Literal
 from urllib.request import ProxyHandler, build_opener
 
 from fedcore._util.text import count, first_names
-from fedcore.cli import hub_jobs
-from fedcore.hub.directory import HubDirectory
-from fedcore.local.download import S3, download
-from fedcore.local.resume import resume_command
-from fedcore.local.runs import find_hub, find_run, follow, job_size, while_running
-from fedcore.local.runs import stop as stop_run
+from fedcore.federation.hub.directory import HubDirectory
+from fedcore.jobs import hub as hub_jobs
+from fedcore.jobs.local.download import S3, download
+from fedcore.jobs.local.resume import resume_command
+from fedcore.jobs.local.runs import find_hub, find_run, follow, job_size, while_running
+from fedcore.jobs.local.runs import stop as stop_run
 from fedcore.protocol.events import Listening
 from fedcore.protocol.progress import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
-from fedcore.reporting.run_directory import find_process, read_events
-from fedcore.reporting.summary import describe_caveats, describe_progress
 from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
 from fedcore.reporting.views.final_message import closing, describe_best, describe_metrics, explain_end, short
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.terminal import align, wrapped
 from fedcore.reporting.write_report import newest_run, read_summary
+from fedcore.runs.directory import find_process, read_events
+from fedcore.runs.summary import describe_caveats, describe_progress
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:

@@ -20,9 +20,9 @@ from fedcore.cli.hints import HintingCommand
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.sites.records import JobRecord
-    from fedcore.sites.runner import SiteSettings
-    from fedcore.sites.steward import Steward
+    from fedcore.federation.site.records import JobRecord
+    from fedcore.federation.site.runner import SiteSettings
+    from fedcore.federation.site.steward import Steward
     from fedcore.spec import Site, Spec
 
 _USAGE = 2
@@ -162,9 +162,9 @@ def join(
     Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the site.
     """
     from fedcore._util.text import printable
+    from fedcore.federation.invitation import Invitation
+    from fedcore.federation.site.joining import join_federation
     from fedcore.protocol.auth.keys import show_fingerprint
-    from fedcore.sites.invitation import Invitation
-    from fedcore.sites.joining import join_federation
 
     with _reporting():
         given = Invitation.read(invitation)
@@ -201,7 +201,7 @@ def add_dataset(
     Rules that you leave out stay as they are. A running site applies the change at once.
     """
     from fedcore._util.text import printable
-    from fedcore.sites import joining
+    from fedcore.federation.site import joining
 
     given = {"person": person, "allow": allow, "minCount": min_count, "minCategoryCount": min_category_count}
     rules: dict[str, Any] = {key: None if value == "" else value for key, value in given.items() if value is not None}
@@ -241,7 +241,7 @@ def allow_code(
 
     The names replace those given before. Without any reviewer, the site runs only built-in analyses and code that its policy names.
     """
-    from fedcore.sites.joining import set_reviewers
+    from fedcore.federation.site.joining import set_reviewers
 
     with _reporting():
         if bool(reviewers) == off:
@@ -273,9 +273,9 @@ def run(
 
     Runs until Ctrl-C. The site needs no open port: it connects to the hub, and only this machine can reach the console.
     """
-    from fedcore.console.receipt import write_receipt
-    from fedcore.console.server import start_console
-    from fedcore.sites.runner import SiteRunner
+    from fedcore.federation.console.receipt import write_receipt
+    from fedcore.federation.console.server import start_console
+    from fedcore.federation.site.runner import SiteRunner
 
     with _reporting():
         runner = SiteRunner(_settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure), write_receipt)
@@ -292,7 +292,7 @@ def trial(
     data: Annotated[Path | None, typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path.")] = None,
 ) -> None:
     """Carry out a trial for fedcore site run."""
-    from fedcore.worker.site_trial import try_offer
+    from fedcore.federation.site.trial_process import try_offer
 
     try_offer(folder, site_dir, job_dir, data)
     os._exit(0)  # the task may have left threads behind
@@ -324,7 +324,7 @@ def unit(
     It keeps the proxy, path and certificate settings of this shell. Any with a password go into a file in the state directory that only
     you can read.
     """
-    from fedcore.sites.unit import make_unit
+    from fedcore.federation.site.unit import make_unit
     from fedcore.supervision.processes import COMMAND
 
     with _reporting():
@@ -357,9 +357,9 @@ def _settings(
     from pydantic import ValidationError
 
     from fedcore.client.options import check_encrypted
+    from fedcore.federation.site.policy import HubAddress, read_policy
+    from fedcore.federation.site.runner import SiteSettings
     from fedcore.protocol.auth.keys import read_site_key
-    from fedcore.sites.policy import HubAddress, read_policy
-    from fedcore.sites.runner import SiteSettings
 
     if key.is_dir():
         found = sorted(key.glob("*.key"))
@@ -390,7 +390,7 @@ def _settings(
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
     from fedcore._util.text import printable
-    from fedcore.sites.releases import pending_releases
+    from fedcore.federation.site.releases import pending_releases
 
     with _steward(state_dir) as steward:
         site, problem = steward.site(), steward.store.find_write_problem()
@@ -411,7 +411,7 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
 
 @contextmanager
 def _steward(state_dir: Path) -> Iterator[Steward]:
-    from fedcore.sites.steward import Steward
+    from fedcore.federation.site.steward import Steward
 
     with _reporting():
         yield Steward(state_dir)
@@ -551,7 +551,7 @@ def tell(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site receipt study[/bold]")
 def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     """Show who approved a job, and what has left the site."""
-    from fedcore.console.receipt import receipt_text
+    from fedcore.federation.console.receipt import receipt_text
 
     with _steward(state_dir) as steward:
         print(receipt_text(state_dir, steward.job(job).id))
@@ -566,8 +566,8 @@ def report(state_dir: _StateDir = _STATE) -> None:
     Exit codes: 0 shown, 2 there is no comparison.
     """
     from fedcore._util.files.guarded_path import GuardedPath
+    from fedcore.reporting.baseline_comparison import COMPARISON, SiteComparison
     from fedcore.reporting.views.terminal import align
-    from fedcore.simulation.baselines.site_report import COMPARISON, SiteComparison
 
     with _reporting():
         paths = [path for path in state_dir.rglob(COMPARISON) if GuardedPath.locate(path, state_dir).exists()]
@@ -603,7 +603,7 @@ def release(
     """
     from fedcore._util.text import printable
     from fedcore.cli.stats import describe
-    from fedcore.sites.releases import pending_releases
+    from fedcore.federation.site.releases import pending_releases
 
     with _reporting():
         found = [(one, one.release) for one in pending_releases(state_dir) if one.release.id.startswith(prefix)]
@@ -648,12 +648,12 @@ def check(
 
     Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
     """
-    from fedcore.sites.decision import SiteDecision, admit, decide
-    from fedcore.sites.job_code import JobCode
-    from fedcore.sites.offers import Offer
-    from fedcore.sites.policy import HubAddress, read_policy
-    from fedcore.sites.records import Decisions, JobRecord, SiteStore
-    from fedcore.sites.terms import describe_terms
+    from fedcore.federation.offers import Offer
+    from fedcore.federation.site.decision import SiteDecision, admit, decide
+    from fedcore.federation.site.job_code import JobCode
+    from fedcore.federation.site.policy import HubAddress, read_policy
+    from fedcore.federation.site.records import Decisions, JobRecord, SiteStore
+    from fedcore.federation.site.terms import describe_terms
     from fedcore.spec.loading import InvalidJobError, load_job
 
     with _reporting():

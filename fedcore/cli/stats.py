@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
-from fedcore.local.runs import find_run
+from fedcore.analyses.statistics.description import describe_summaries
+from fedcore.analyses.statistics.schema import Schema
+from fedcore.analyses.statistics.summary import summarize
+from fedcore.analyses.statistics.sums import from_sums
+from fedcore.analyses.tables import read_table
+from fedcore.jobs.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import NoRunError
-from fedcore.tables import read_table
-from fedcore.tables.schema import Schema
-from fedcore.tables.statistics.description import describe_summaries
-from fedcore.tables.statistics.summary import summarize
-from fedcore.tables.statistics.sums import from_sums
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from fedcore.tables.statistics.summary import Summary
+    from fedcore.analyses.statistics.summary import Summary
 
 _USAGE = 2
 
@@ -54,7 +54,7 @@ def _read(text: str, person: str | None, min_count: int) -> Summary:
     try:
         return from_sums(load_file(file))
     except (KeyError, ValueError, SafetensorError):
-        raise ValueError(f"{file} has no statistics; the job's entrypoint must be fedcore.tasks.statistics:task") from None
+        raise ValueError(f"{file} has no statistics; the job's entrypoint must be fedcore.analyses.statistics.task:task") from None
 
 
 def describe(summaries: Sequence[Summary]) -> str:

@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, one_line
 from fedcore.cli.run import RunOptions, load_local_job, run_view
-from fedcore.local.job_files import find_job_file
-from fedcore.local.sweep.errors import SweepError
-from fedcore.local.sweep.grid import describe, expand
-from fedcore.local.sweep.runner import RUNS, Sweep
+from fedcore.jobs.local.job_files import find_job_file
+from fedcore.jobs.sweep.errors import SweepError
+from fedcore.jobs.sweep.grid import describe, expand
+from fedcore.jobs.sweep.runner import RUNS, Sweep
 from fedcore.protocol.reasons import Phase
-from fedcore.reporting.run_directory import read_end
 from fedcore.reporting.views import terminal
 from fedcore.reporting.views.final_message import headline, short
+from fedcore.runs.directory import read_end
 from fedcore.supervision.signals import interruptible
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore._util.process.launcher import Launcher
-    from fedcore.local.sweep.grid import Axis, Setting
+    from fedcore.jobs.sweep.grid import Axis, Setting
 
 _FAILED, _INVALID, _INTERRUPTED = 1, 2, 130
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore.local.job_files import find_job_file, read_project
+from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.reporting.disclosure import describe_disclosure
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
 from fedcore.tasks.entrypoint_check import check_entrypoint

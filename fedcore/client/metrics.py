@@ -26,8 +26,8 @@ def has_one_row_per_person(context: Context) -> bool:
     if context.dataset is None or context.dataset.person is None:
         return True
     try:
-        from fedcore.tables.reading import read_site_table  # they need polars
-        from fedcore.tables.statistics.summary import identify_people
+        from fedcore.analyses.statistics.summary import identify_people
+        from fedcore.analyses.tables.reading import read_site_table  # they need polars
 
         people = identify_people(read_site_table(context, usecols=()), context.dataset.person).tolist()
         return len(set(people)) == len(people)

@@ -22,6 +22,7 @@ from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadHeaders, UploadRefusal
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.engine import messages as msg
+from fedcore.federation.offers import SiteReport
 from fedcore.protocol.auth.keys import SITE, Challenger
 from fedcore.protocol.auth.tokens import read_token
 from fedcore.protocol.errors import RpcFaultError
@@ -46,7 +47,6 @@ from fedcore.protocol.messages import (
     UploadReply,
 )
 from fedcore.protocol.reasons import Rejection, Result
-from fedcore.sites.offers import SiteReport
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
-    from fedcore.coordinator.site_api import SiteApi
+    from fedcore.federation.coordinator_api import SiteApi
     from fedcore.protocol.auth.tokens import Identity
 
 

@@ -10,7 +10,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore._util.process.options import ProcessOptions, is_loopback
-from fedcore.reporting.trackers import split_names
+from fedcore.runs.trackers import split_names
 
 
 def _split_names(given: str | Sequence[str]) -> tuple[str, ...]:

@@ -30,22 +30,20 @@ from fedcore.coordinator.job_file import JobInput, changes, read_job_input
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.viewers import Viewers
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
-from fedcore.coordinator.site_api import SiteApi
 from fedcore.coordinator.startup import open_curator, open_initial, read_certificate, read_token_key, read_trackers
-from fedcore.coordinator.storage.event_log import EventLog, append_missing_events
-from fedcore.coordinator.storage.recovery import recover
+from fedcore.coordinator.storage.recovery import append_missing_events, recover
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.checkpoint import EngineState
 from fedcore.engine.messages import JobEnd
+from fedcore.federation.coordinator_api import SiteApi
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key, read_or_create_key
@@ -53,7 +51,7 @@ from fedcore.protocol.events import CodeChanged, CoordinatorResumed, Listening, 
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
 from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
-from fedcore.reporting.run_directory import (
+from fedcore.runs.directory import (
     RunCompleteError,
     RunDirectoryLockedError,
     RunMismatchError,
@@ -68,8 +66,10 @@ from fedcore.reporting.run_directory import (
     read_events,
     reopen_run,
 )
-from fedcore.reporting.run_state import RunState
-from fedcore.reporting.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
+from fedcore.runs.event_log import EventLog
+from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError, PrefixInUseError, SupersededError
+from fedcore.runs.state import RunState
+from fedcore.runs.trackers import END_SECONDS, INTERRUPTED_SECONDS, RunInfo
 from fedcore.spec.loading import InvalidJobError, dump_job
 
 if TYPE_CHECKING:

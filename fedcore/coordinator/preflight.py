@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -81,7 +81,7 @@ def _check_volume(folder: Path) -> str:
 
 def _check_bucket(url: str, seconds: float) -> str:
     try:
-        from fedcore.coordinator.object_storage.bucket import Bucket  # needs an optional package
+        from fedcore.runs.object_storage.bucket import Bucket  # needs an optional package
 
         bucket = Bucket(url, seconds)
         bucket.keys()

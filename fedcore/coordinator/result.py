@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.process.log import log_event
-from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
-from fedcore.reporting.run_directory import publish_best_version, publish_newest_version, read_events, write_json
-from fedcore.reporting.summary import End, summarize
-from fedcore.reporting.trackers import Trackers
+from fedcore.runs.directory import publish_best_version, publish_newest_version, read_events, write_json
+from fedcore.runs.event_log import EventLog
+from fedcore.runs.summary import End, summarize
+from fedcore.runs.trackers import Trackers
 from fedcore.spec.status import UNDELIVERED_SITES
 
 if TYPE_CHECKING:

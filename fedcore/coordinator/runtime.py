@@ -19,7 +19,6 @@ from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import Aggregator, WrittenVersion
 from fedcore.coordinator.assembly import model_selection
 from fedcore.coordinator.errors import StrategyFailedError
-from fedcore.coordinator.object_storage.errors import BucketError
 from fedcore.coordinator.startup import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
@@ -30,6 +29,7 @@ from fedcore.protocol.events import Event, RoundClosed, RoundOpened, RunFinished
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.progress import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
+from fedcore.runs.object_storage.errors import BucketError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from fedcore.coordinator.result import ResultWriter
     from fedcore.coordinator.server.application import Waiting
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
-    from fedcore.coordinator.storage.event_log import EventLog
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.engine import Engine
+    from fedcore.runs.event_log import EventLog
 
 _MAX_MESSAGE_CHARS = 2000
 

@@ -16,7 +16,7 @@ from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.privacy.client_level.curator import Curator
 from fedcore.privacy.errors import AccountingError
 from fedcore.protocol.auth.tokens import read_key
-from fedcore.reporting.trackers import TrackerError, Trackers, find_trackers
+from fedcore.runs.trackers import TrackerError, Trackers, find_trackers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

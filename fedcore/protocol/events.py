@@ -1,6 +1,6 @@
 """Events of a job: one frozen class for each kind of line in events.jsonl, and for the notices that only views show.
 
-The engine and the coordinator create events, `fedcore.coordinator.storage.event_log` writes them, and tables, summary, metrics, report
+The engine and the coordinator create events, `fedcore.runs.event_log` writes them, and tables, summary, metrics, report
 and views are folds over them. The names, the keys and their order are API; docs/reference/events.md is generated from this module (``make
 events``).
 """

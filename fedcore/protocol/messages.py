@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 PROTOCOL = "1"
 RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
-"""Path of a hub's calls, relative to its URL (`fedcore.sites.offers`). Behind a gateway, a bare ``/RPC2`` would be ambiguous."""
+"""Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a bare ``/RPC2`` would be ambiguous."""
 REPORT_HEADER = "Fedcore-Report"
 """Upload header that carries the `UpdateReport` as JSON, which makes a separate ``fedcore.submit`` call unnecessary."""
 COMPRESSION_HEADER = "Fedcore-Compression"

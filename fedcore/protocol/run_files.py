@@ -25,6 +25,8 @@ LOGS = "logs"
 STATE = "state"
 PLOTS = "plots"
 REPORT = "report.html"
+SITE_REPORT = "report.json"
+"""A site's own results, in its folder for a job."""
 HUB_JOBS = "jobs"
 """The folder of a hub that has the run directories of its jobs."""
 

@@ -1,5 +1,5 @@
-"""The outputs of a run: its directory, and the tables, summary and HTML report that are derived from its events.
+"""Present a run to people: reports, plots, and views of a running job.
 
-Read `run_directory` for the files of a run, and `write_report` for how the events become a report. `trackers` sends each round's metrics to
-services such as TensorBoard, and `views` shows a running job in a terminal or a notebook.
+Read `write_report` for how the events of `fedcore.runs` become a report. `views` shows a running
+job in a terminal, a notebook or a browser.
 """

@@ -18,9 +18,9 @@ from fedcore._util.text import first_names, one_line, printable
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import JOB, MODEL
 from fedcore.reporting.html_page import Page, Table, number, picture, size, span
-from fedcore.reporting.summary import describe_caveats, metric_source
-from fedcore.reporting.tables import quantile
 from fedcore.reporting.write_report import read_history, read_summary
+from fedcore.runs.csv_tables import quantile
+from fedcore.runs.summary import describe_caveats, metric_source
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:

@@ -37,9 +37,9 @@ from fedcore.protocol.events import (
     WorkerRegistered,
 )
 from fedcore.protocol.reasons import Phase, Result
-from fedcore.reporting.run_state import RunState
 from fedcore.reporting.site_names import SiteNames
-from fedcore.reporting.tables import Tables, quantile, with_all_columns
+from fedcore.runs.csv_tables import Tables, quantile, with_all_columns
+from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:

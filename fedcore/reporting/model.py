@@ -11,9 +11,9 @@ from fedcore.protocol.intervals import ConfidenceInterval
 from fedcore.protocol.run_files import BEST_MODEL, MODEL
 from fedcore.reporting.html_page import Headline, Section, Table, picture
 from fedcore.reporting.intervals import describe_intervals, limits, with_interval
-from fedcore.reporting.sites import SiteResults, with_global_result
-from fedcore.reporting.summary import describe_best_coverage, metric_source
+from fedcore.reporting.results_by_site import SiteResults, with_global_result
 from fedcore.reporting.validation import validation_table
+from fedcore.runs.summary import describe_best_coverage, metric_source
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
 from fedcore.reporting.history import FAULTS
 from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.reporting.model import model_plots, model_sections
-from fedcore.reporting.summary import describe_caveats, describe_phase, describe_progress
-from fedcore.reporting.tables import metric_columns
+from fedcore.runs.csv_tables import metric_columns
+from fedcore.runs.summary import describe_caveats, describe_phase, describe_progress
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -15,15 +15,15 @@ from fedcore._util.extras import install_hint
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.run_files import EVENTS, JOB, PLOTS, REPORT, SUMMARY
 from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.reporting.run_directory import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir, read_events, rebuild_tables, write_json
-from fedcore.reporting.summary import summarize
+from fedcore.runs.directory import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir, read_events, rebuild_tables, write_json
+from fedcore.runs.summary import summarize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
     from fedcore.reporting.history import RunHistory
-    from fedcore.reporting.summary import End
+    from fedcore.runs.summary import End
 
 INSTALL_HINT = install_hint("report")
 _FROM_EVENTS = ("run_id", "rounds_completed", "duration_s", "updates", "bytes")
@@ -117,8 +117,8 @@ def write_pages(run_dir: Path, summary: Mapping[str, Any], history: RunHistory, 
     """Write the plots and the page from a history."""
     from fedcore.reporting.html_page import render
     from fedcore.reporting.plots import draw
-    from fedcore.reporting.results import result_files, results_section
     from fedcore.reporting.run_page import run_page
+    from fedcore.reporting.strategy_files import result_files, results_section
 
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]

@@ -30,20 +30,20 @@ def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> in
 
 BUILT_IN_ANALYSES: dict[AnalysisName, BuiltInAnalysis] = {
     "statistics": BuiltInAnalysis(
-        task="fedcore.tasks.statistics:task",
-        strategy="fedcore.models.statistics:PooledStatistics",
+        task="fedcore.analyses.statistics.task:task",
+        strategy="fedcore.analyses.statistics.strategy:PooledStatistics",
         methods=("sums",),
         rounds=lambda *_: 2,
     ),
     "regression": BuiltInAnalysis(
-        task="fedcore.models.regression:task",
-        strategy="fedcore.models.regression:strategy",
+        task="fedcore.analyses.regression:task",
+        strategy="fedcore.analyses.regression:strategy",
         methods=("categories", "column_sums", "derivatives", "survival_counts"),
         rounds=lambda *_: 50,
     ),
     "boosting": BuiltInAnalysis(
-        task="fedcore.models.boosting:BoostingTask",
-        strategy="fedcore.models.boosting:Boosting",
+        task="fedcore.analyses.boosting:BoostingTask",
+        strategy="fedcore.analyses.boosting:Boosting",
         methods=("summarize", "count_categories", "count_values", "histograms"),
         rounds=_boosting_rounds,
     ),

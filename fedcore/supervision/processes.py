@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import Command, Launcher, limit_threads
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.reporting.summary import End
+from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.supervisor import Exited
 

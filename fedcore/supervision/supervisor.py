@@ -16,7 +16,7 @@ from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, 
 from fedcore.protocol.events import CoordinatorExited, CoordinatorGaveUp, Notice, WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import worker_name
-from fedcore.reporting.summary import End
+from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 
 if TYPE_CHECKING:

@@ -34,9 +34,6 @@
 - `Partition`: partitions one dataset among the workers, for demos and experiments
 - `partition_by_column`: partitions the rows of a table by a column, such as the hospital
 - `evaluation_share`: divides a test set among the workers
-- `read_table`: reads a CSV or Parquet file, or a folder of them, in the format that the site has declared
-- `site_table`: returns the path of a worker's table
-- `Schema`: the columns of all sites, as written by `fedcore stats`; encodes a table identically at every site
 - `TaskSetupError`: raised if a model or dataset does not fit these classes and functions
 - `TableError`: raised if a table is ambiguous, or does not fit its declared format
 - `NotPrivateError`: raised if a model cannot be trained with differential privacy
@@ -93,7 +90,6 @@ __all__ = [
     "PoolsData",
     "PrivateSteps",
     "PrivateTorchTask",
-    "Schema",
     "TableError",
     "Task",
     "TaskSetupError",
@@ -109,24 +105,17 @@ __all__ = [
     "from_state",
     "parse_partition",
     "partition_by_column",
-    "read_table",
     "report_progress",
-    "site_table",
     "to_state",
 ]
 
 if TYPE_CHECKING:
-    from fedcore.tables import read_table, site_table
-    from fedcore.tables.schema import Schema
     from fedcore.tasks.torch.private_task import PrivateTorchTask
     from fedcore.tasks.torch.state import from_state, to_state
     from fedcore.tasks.torch.task import TorchTask
 else:
     # Imported lazily: PyTorch takes seconds to import and may not be installed.
     _LATER = {
-        "Schema": "fedcore.tables.schema",
-        "read_table": "fedcore.tables",
-        "site_table": "fedcore.tables",
         "TorchTask": "fedcore.tasks.torch.task",
         "PrivateTorchTask": "fedcore.tasks.torch.private_task",
         "from_state": "fedcore.tasks.torch.state",

@@ -1,7 +1,7 @@
 """Identify a project's code, to tell whether two sites, or two runs of a sweep or a notebook, have the same.
 
 `hash_code` covers only what an entrypoint imports, so that editing a README or a notebook makes no difference. A site's approval covers
-the whole project instead (`fedcore.sites.approved_files`).
+the whole project instead (`fedcore.federation.site.approved_files`).
 `fedcore._util.files.project.project_digest` turns either into a single checksum.
 """
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.project import Project
 
-_PARTS_OF_BUILT_IN_TASKS = {"fedcore/tasks/statistics": ("fedcore/tables/statistics",)}
-"""Code that belongs to a built-in task, but lies in another package."""
+_PARTS_OF_BUILT_IN_TASKS = {"fedcore/analyses/statistics/task": ("fedcore/analyses/statistics",)}
+"""Code that belongs to a built-in task, but lies in other modules."""
 
 
 def hash_code(entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()) -> dict[str, str]:

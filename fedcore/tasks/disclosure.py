@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.entrypoint import Entrypoint
     from fedcore.tasks.task import DatasetRules
 
-ANALYSES = ("fedcore.models.", "fedcore.models:", "fedcore.tasks.statistics:")
+ANALYSES = ("fedcore.analyses.", "fedcore.analyses:")
 """The modules that a site imports before it has approved a job. An analysis that is reached in another way checks its level itself."""
 _DESCRIBE = "_fedcore_disclosure"
 

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
+    from fedcore.federation.site.gate.gate import Gate
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
-    from fedcore.sites.gate.gate import Gate
     from fedcore.tasks.task import Context, Task
 
 

@@ -26,6 +26,7 @@ from fedcore.client.transport.errors import CaFileError, HttpStatusError, Transi
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
+from fedcore.federation.site.identity import prove_site, refused_site
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
@@ -51,7 +52,6 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
-from fedcore.sites.identity import prove_site, refused_site
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
-    from fedcore.sites.gate.gate import Gate
+    from fedcore.federation.site.gate.gate import Gate
     from fedcore.worker.readiness import ReadinessFile
 
 

@@ -20,9 +20,9 @@ from fedcore.client.exit_status import ExitReason, ExitStatus, after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.protection import Protection
 from fedcore.client.transport.observer import Observer
+from fedcore.federation.site.gate.gate import make_gate
 from fedcore.protocol.messages import TaskKind, TaskOrder, UpdateReport
 from fedcore.protocol.reasons import Result
-from fedcore.sites.gate.gate import make_gate
 from fedcore.tasks.errors import describe_error
 from fedcore.worker.assembly import assemble, check_welcome, options_in_effect, refuse_conflicts
 from fedcore.worker.diagnosis import diagnose
@@ -198,7 +198,7 @@ class WorkerLoop:
 
     def _finish_late(self) -> NoReturn:
         """Pass the final model of a job that has ended to the task. The organizer is not told what becomes of it."""
-        from fedcore.sites.gate.download import download_final_model  # slow to import, and rarely needed
+        from fedcore.federation.site.gate.download import download_final_model  # slow to import, and rarely needed
 
         create_task = import_entrypoint(self._options)
         terms, file = download_final_model(self._options, self._stopping)

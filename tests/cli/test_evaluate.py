@@ -8,12 +8,12 @@ import polars as pl
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.cli.evaluation_project import evaluation_job, evaluation_project
+from fedcore.analyses.prediction import load_model
+from fedcore.analyses.tables import read_table
 from fedcore.cli.main import app
-from fedcore.hub.submission import assign_sites, check_for_sites
-from fedcore.prediction import load_model
+from fedcore.federation.hub.submission import assign_sites, check_for_sites
+from fedcore.jobs.evaluation_project import evaluation_job, evaluation_project
 from fedcore.spec.loading import Draft, parse_job
-from fedcore.tables import read_table
 from support.coordinator import FEDCORE
 
 
@@ -42,8 +42,8 @@ def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeyp
     job = trained({"entrypoint": "fedcore.tasks.synthetic:task"}, workers=workers, security=security)
     (tmp_path / "job.yaml").write_text(job.model_dump_json(by_alias=True, exclude_unset=True))
     (tmp_path / "model.safetensors").touch()
-    monkeypatch.setattr("fedcore.cli.evaluation_project.find_run", lambda *_, **__: tmp_path)
-    monkeypatch.setattr("fedcore.cli.evaluation_project.find_model", lambda *_, **__: tmp_path / "model.safetensors")
+    monkeypatch.setattr("fedcore.jobs.evaluation_project.find_run", lambda *_, **__: tmp_path)
+    monkeypatch.setattr("fedcore.jobs.evaluation_project.find_model", lambda *_, **__: tmp_path / "model.safetensors")
     for named, warning in ("c,d", ""), ("b, c", "warning: b took part in training"):
         with evaluation_project("run", None, best=False, ships=True, sites=named):
             assert capsys.readouterr().err.partition(",")[0] == warning

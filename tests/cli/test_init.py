@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from fedcore.cli.init import _missing, init, templates
-from fedcore.sites.same_code import read_code
+from fedcore.federation.site.same_code import read_code
 from fedcore.spec.loading import load_job
 from fedcore.tasks.entrypoint_check import check_entrypoint
 

@@ -63,7 +63,7 @@ def test_init_is_handed_name_and_folder(invoke, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "module", ["fedcore.cli.main", "fedcore.cli.run", "fedcore.local.runner", "fedcore.coordinator.main", "fedcore.cli.fedjob.main"]
+    "module", ["fedcore.cli.main", "fedcore.cli.run", "fedcore.jobs.local.runner", "fedcore.coordinator.main", "fedcore.cli.fedjob.main"]
 )
 def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
     code = f"import sys, {module}; print(sorted({{'jinja2', 'matplotlib'}} & sys.modules.keys()))"

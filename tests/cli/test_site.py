@@ -9,12 +9,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from fedcore.analyses.tables import read_table
 from fedcore.cli.site import app
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.policy import read_policy
 from fedcore.protocol.auth.keys import Challenger
-from fedcore.sites.offers import Offer
-from fedcore.sites.policy import read_policy
 from fedcore.spec.loading import load_job
-from fedcore.tables import read_table
 from support.limits import HANG_SECONDS
 
 KEY = Challenger("a key for this test, and for no other").public
@@ -161,11 +161,11 @@ CURVES = {"model": "kaplan-meier", "formula": "Surv(age, ill) ~ 1", "binWidth": 
 @pytest.mark.parametrize(
     ("entrypoint", "parameters", "warning"),
     [
-        ("fedcore.models.regression:task", {"model": "logistic", "formula": "ill ~ age"}, ""),
-        ("fedcore.models.regression:task", CURVES, "survival curves reveal"),
-        ("fedcore.models.boosting:BoostingTask", TREES, "boosting reveals"),
-        ("fedcore.models.boosting.task:BoostingTask", TREES, "boosting reveals"),
-        ("fedcore.models.boosting:task.BoostingTask", TREES, "boosting reveals"),
+        ("fedcore.analyses.regression:task", {"model": "logistic", "formula": "ill ~ age"}, ""),
+        ("fedcore.analyses.regression:task", CURVES, "survival curves reveal"),
+        ("fedcore.analyses.boosting:BoostingTask", TREES, "boosting reveals"),
+        ("fedcore.analyses.boosting.task:BoostingTask", TREES, "boosting reveals"),
+        ("fedcore.analyses.boosting:task.BoostingTask", TREES, "boosting reveals"),
     ],
 )
 def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(site, tmp_path, entrypoint, parameters, warning):
@@ -231,7 +231,7 @@ def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
 def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(site, tmp_path, name):
     job = yaml.safe_load(JOB) | {"metadata": {"name": name}}
     if name != "study":  # no rule names it
-        job["spec"]["task"] = {"entrypoint": "fedcore.models.regression:task", "parameters": {"model": "linear", "formula": "a ~ b"}}
+        job["spec"]["task"] = {"entrypoint": "fedcore.analyses.regression:task", "parameters": {"model": "linear", "formula": "a ~ b"}}
     (tmp_path / "job.yaml").write_text(json.dumps(job))
     for export in "old", "new":
         (tmp_path / export).mkdir()

@@ -7,11 +7,12 @@ import polars as pl
 import pytest
 from typer.testing import CliRunner
 
+from fedcore.analyses import Schema
+from fedcore.analyses.statistics.releases import Release, ReleaseLog
+from fedcore.analyses.statistics.summary import summarize
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
-from fedcore.tables.statistics.releases import Release, ReleaseLog
-from fedcore.tables.statistics.summary import summarize
-from fedcore.tasks import DatasetRules, Schema
+from fedcore.tasks import DatasetRules
 from support import warm
 from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator, until
 from support.limits import HANG_SECONDS
@@ -24,7 +25,7 @@ datasets:
 jobs:
   - name: statistics
     approval: none
-    entrypoint: fedcore.tasks.statistics:task
+    entrypoint: fedcore.analyses.statistics.task:task
     limits: {epochs: 1, rounds: 2}
     parameters: {columns: any}
     secureAggregation: required

@@ -25,13 +25,14 @@ from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import run
 from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.storage.checkpoints import StoredVersion
-from fedcore.coordinator.storage.event_log import EventLog, append_missing_events
+from fedcore.coordinator.storage.recovery import append_missing_events
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.protocol.run_files import JOB as JOB_FILE
-from fedcore.reporting.run_directory import lock_run_dir, read_events
+from fedcore.runs.directory import lock_run_dir, read_events
+from fedcore.runs.event_log import EventLog
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
 from support.checksum import sum64

@@ -48,7 +48,7 @@ REHEARSED = {
     "fedcore worker": "as its coordinator",
     "fedcore site run": "as a worker; tests/faults/test_sites.py runs all of `fedcore site`",
     "pip": "changes the environment",
-    "ssh": "needs another machine; tests/console/test_access.py sends what a port forward would",
+    "ssh": "needs another machine; tests/federation/console/test_access.py sends what a port forward would",
     "fedcore hub serve": "needs the replies of all sites; tests/docs/test_study.py runs it",
     "fedcore hub admit": "as fedcore hub serve",
     "fedcore evaluate heart-regression": "as fedcore hub serve",

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from fedcore.protocol.reasons import EXIT_CODE, Rejection
-from fedcore.reporting.tables import ROUND_COLUMNS, UPDATE_COLUMNS
+from fedcore.runs.csv_tables import ROUND_COLUMNS, UPDATE_COLUMNS
 from tests.cluster.places import REPOSITORY
 
 TEXT = (REPOSITORY / "docs/reference/run-directory.md").read_text(encoding="utf-8")

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
-from fedcore.tables import read_table
+from fedcore.analyses.tables import read_table
 from tests.cluster.commands import run, wait_until
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore.federation.invitation import Invitation, Reply
 from fedcore.protocol.auth.keys import coordinator_key, public_text
-from fedcore.sites.invitation import Invitation, Reply
 from fedcore.spec.crd import definition_yaml
 from support.fedjob_objects import pod, running
 from tests.cluster.commands import wait_until

@@ -17,8 +17,8 @@ import pytest
 
 from fedcore import __version__
 from fedcore._util.process.addresses import host_port
-from fedcore.prediction import load_model
-from fedcore.tables import read_table
+from fedcore.analyses.prediction import load_model
+from fedcore.analyses.tables import read_table
 from support.console import approve
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until

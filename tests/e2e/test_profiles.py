@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from bench.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
-from fedcore.coordinator.object_storage.bucket import Bucket
+from fedcore.runs.object_storage.bucket import Bucket
 from support.programs import leave_out
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses

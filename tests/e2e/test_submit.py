@@ -32,7 +32,7 @@ SERVE = "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours
 MINE = """
 import pathlib
 import ours
-from fedcore.models.regression import strategy, task
+from fedcore.analyses.regression import strategy, task
 
 assert len(pathlib.Path("noise.bin").read_bytes()) == 1_000_000
 assert b"PASSWORD" not in pathlib.Path("/proc/self/environ").read_bytes()
@@ -211,7 +211,7 @@ def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be
     save_file({"unused": np.zeros(1)}, folder / "start.safetensors")
     with (folder / "requirements.txt").open("a") as file:
         file.write("ours\n")  # the index has none of the template's packages: they are in the image
-    manifest = yaml.safe_load((folder / "job.yaml").read_text().replace("fedcore.models.regression", "mine"))
+    manifest = yaml.safe_load((folder / "job.yaml").read_text().replace("fedcore.analyses.regression", "mine"))
     manifest["spec"]["task"]["initialWeights"] = "start.safetensors"
     manifest["spec"]["workers"]["replicas"] = 1  # each installation takes seconds
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))

@@ -7,8 +7,8 @@ from fedcore import metrics
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.history import RunHistoryBuilder
 from fedcore.reporting.model import model_sections
-from fedcore.reporting.run_directory import read_events
 from fedcore.reporting.views.final_message import closing
+from fedcore.runs.directory import read_events
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario

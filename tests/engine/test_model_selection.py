@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
-from fedcore.reporting.summary import describe_caveats
+from fedcore.runs.summary import describe_caveats
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario

@@ -7,8 +7,8 @@ import pytest
 
 from fedcore.strategy import StrategyError
 from fedcore.tasks import DeclinedError
-from tests.models.against_r.cases import Case, draw_case
-from tests.models.against_r.comparison import ask_r, compare, find_r, fit_case
+from tests.analyses.regression.against_r.cases import Case, draw_case
+from tests.analyses.regression.against_r.comparison import ask_r, compare, find_r, fit_case
 from tests.reference.harness import Cluster, run_job
 from tests.reference.jobs import Faults, Scenario
 
@@ -62,13 +62,13 @@ def test_what_referees_ask_for_equals_r_under_secure_aggregation(r, tmp_path, mo
     options = Cluster._worker_options
     monkeypatch.setattr(Cluster, "_worker_options", lambda *given: options(*given).model_copy(update={"data_dir": tmp_path}))
     spec = {
-        "task.entrypoint": "fedcore.models.regression:task",
+        "task.entrypoint": "fedcore.analyses.regression:task",
         "task.parameters": parameters,
         "rounds": 50,
         "workers.replicas": 3,
         "quorum.percent": 100,
     }
-    spec |= {"strategy.entrypoint": "fedcore.models.regression:strategy", "strategy.methods": METHODS}
+    spec |= {"strategy.entrypoint": "fedcore.analyses.regression:strategy", "strategy.methods": METHODS}
     record = run_job(Scenario(0, spec | {"security.secureAggregation.mode": "required"}, Faults()), tmp_path)
     files = {path.name: path.read_bytes() for path in (tmp_path / "run/results").glob("*")}
     assert files, record.events[-1]

@@ -17,8 +17,8 @@ import pytest
 import yaml
 from safetensors.numpy import load_file
 
-from fedcore.local.ports import reserve
-from fedcore.sites.steward import Steward
+from fedcore._util.process.ports import reserve
+from fedcore.federation.site.steward import Steward
 from support.coordinator import until
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from fedcore.reporting.summary import describe_caveats
+from fedcore.runs.summary import describe_caveats
 from support.runs import TASK, Runs, children, wait_for_file
 from support.sum_faults_task import FAULTS
 

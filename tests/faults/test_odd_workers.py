@@ -6,8 +6,8 @@ from safetensors.numpy import load_file
 
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.history import RunHistoryBuilder
-from fedcore.reporting.run_directory import read_events
 from fedcore.reporting.run_page import run_page
+from fedcore.runs.directory import read_events
 
 pytestmark = pytest.mark.slow
 

@@ -53,7 +53,7 @@ audit: audit.jsonl
 DISHONEST = """
 import sys
 from fedcore.cli.main import main
-from fedcore.sites.offers import Offer
+from fedcore.federation.offers import Offer
 honest = Offer.of
 Offer.of = lambda *given, **more: honest(*given, **more).model_copy(update={"epochs": 0.5})
 sys.argv[0] = "fedcore"

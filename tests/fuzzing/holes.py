@@ -28,7 +28,7 @@ HOLES = {
     ],
     "a rejection quotes a value": [
         ("privacy/secure_aggregation/encoding.py", "its delta exceeds", "its delta, {math.sqrt(squares)}, exceeds"),
-        ("sites/gate/allowlist.py", '"declined": declined, "detail": ""', '"declined": declined'),
+        ("federation/site/gate/allowlist.py", '"declined": declined, "detail": ""', '"declined": declined'),
     ],
     "a model is reused without one site": [("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")],
     "a model is reused with other epochs for one site": [(_CLIENT, "self._history.epochs(self._model_sha256) or ", "")],
@@ -53,7 +53,7 @@ class PolicyHole(NamedTuple):
     replacements: list
 
 
-_GATE, _POLICY = "sites/gate/gate.py", "sites/policy.py"
+_GATE, _POLICY = "federation/site/gate/gate.py", "federation/site/policy.py"
 _REPETITION = "if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):"
 POLICY_HOLES = {
     "all members are only those of the sample": PolicyHole(
@@ -98,7 +98,7 @@ POLICY_HOLES = {
         "answer to .*: eval_samples",
         [
             (_GATE, "self._count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
-            ("models/boosting/task.py", "Evaluated(len(rows), ", "Evaluated(int(known.sum()), "),
+            ("analyses/boosting/task.py", "Evaluated(len(rows), ", "Evaluated(int(known.sum()), "),
         ],
     ),
     "failures are not limited": PolicyHole("task", "requests have failed", [(_GATE, "MAX_FAILURES = 3", "MAX_FAILURES = 1000")]),

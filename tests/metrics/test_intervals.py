@@ -18,7 +18,7 @@ from fedcore.metrics.pooling import ClientMetrics, combine, without_histograms
 from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.intervals import NoInterval
 from fedcore.protocol.messages import UpdateReport
-from fedcore.reporting.sites import comparison_tables
+from fedcore.reporting.results_by_site import comparison_tables
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario

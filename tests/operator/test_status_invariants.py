@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.cli.fedjob.explain import explain
-from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.spec import Status
 from fedcore.spec.status import HEARTBEAT_SECONDS
 from fedcore_operator.api.conditions import condition

@@ -40,6 +40,7 @@ from fedcore.coordinator.main import Coordinator
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
 from fedcore.engine.messages import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
+from fedcore.federation.site.approved_files import ApprovedFiles
 from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
@@ -49,10 +50,9 @@ from fedcore.protocol.auth.tokens import create_key, create_secret, make_token, 
 from fedcore.protocol.messages import COMPRESSION_HEADER, DIGEST_HEADER, NEXT_HEADER, REPORT_HEADER, STEP_SUFFIX, NextRequest, UploadReply
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
-from fedcore.reporting.run_directory import check_same_run, read_end, read_event
+from fedcore.runs.directory import check_same_run, read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
-from fedcore.sites.approved_files import ApprovedFiles
 from fedcore.strategy.server import answer
 from fedcore.worker.errors import SessionLostError
 from fedcore.worker.readiness import ReadinessFile
@@ -537,8 +537,10 @@ def run_job(scenario, folder: Path) -> Record:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "close", close_round))
         stack.enter_context(patch("fedcore.coordinator.main.StrategyProcess", InlineStrategy))
-        stack.enter_context(patch("fedcore.coordinator.object_storage.bucket.open_store", return_value=MemoryStore()))
-        stack.enter_context(patch("fedcore.sites.gate.gate.read_approved_files", return_value=ApprovedFiles()))  # the whole repository
+        stack.enter_context(patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore()))
+        stack.enter_context(
+            patch("fedcore.federation.site.gate.gate.read_approved_files", return_value=ApprovedFiles())
+        )  # the whole repository
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):
             stack.enter_context(patch.object(os, name, lambda _descriptor: None, create=True))

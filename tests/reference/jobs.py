@@ -99,8 +99,10 @@ NOT_DRAWN = {
     "privacy.delta": "it changes only the noise, which is secret",
     "task.disclosure": "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has both values",
     "task.analysis": "it stands for a task and a strategy; see tests/spec/test_analyses.py",
-    **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/sites"),
-    **dict.fromkeys(["workers.code.mayDiffer", "project.forSites"], "they decide whether a site starts its workers; see tests/sites"),
+    **dict.fromkeys(["task.dataset", "task.initialWeightsSha256"], "they decide whether a job is admitted; see tests/federation/site"),
+    **dict.fromkeys(
+        ["workers.code.mayDiffer", "project.forSites"], "they decide whether a site starts its workers; see tests/federation/site"
+    ),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
     "metrics.perWorker": "it selects Prometheus metrics",
@@ -114,7 +116,7 @@ NOT_DRAWN = {
         ["workers.image", "workers.template", "workers.data", "workers.stateClaimTemplate", "workers.stateClaimName"], _KUBERNETES
     ),
     **{
-        f"study.{name}": "it is shown to stewards; see tests/sites"
+        f"study.{name}": "it is shown to stewards; see tests/federation/site"
         for name in ("title", "purpose", "contact", "ethicsReference", "metrics")
     },
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.cli.compare import compare
-from fedcore.local.runs import find_run
+from fedcore.jobs.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.reporting.compare import as_json, compare_page, compare_tables, find_warnings, headings, read_settings, titles
 from fedcore.reporting.html_page import render

@@ -14,8 +14,8 @@ import pytest
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting import plots
 from fedcore.reporting.plots import PLOTS as OPERATIONS
-from fedcore.reporting.run_directory import lock_run_dir
 from fedcore.reporting.write_report import NoRunError, check_run_dir, locked, read_history, rebuild, write_report
+from fedcore.runs.directory import lock_run_dir
 from support.browser import opened, references
 from support.events import START
 

@@ -12,8 +12,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from fedcore.cli.fedjob.submit import SubmitOptions, prepare
 from fedcore.cli.init import init
+from fedcore.jobs.kubernetes.submit import SubmitOptions, prepare
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from support.operator_objects import SETTINGS, make_job
 from support.private_index import CANARY, CREDENTIALS, PrivateHandler

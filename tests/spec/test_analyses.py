@@ -3,9 +3,9 @@
 import pytest
 import yaml
 
-from fedcore.models.boosting import Boosting
-from fedcore.models.boosting.options import BoostingOptions
-from fedcore.models.boosting.strategy import SETUP_ROUNDS
+from fedcore.analyses.boosting import Boosting
+from fedcore.analyses.boosting.options import BoostingOptions
+from fedcore.analyses.boosting.strategy import SETUP_ROUNDS
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
 from fedcore.tasks.disclosure import is_built_in

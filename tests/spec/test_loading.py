@@ -546,7 +546,7 @@ def test_documents_of_other_kinds_are_left_to_kubectl(tmp_path):
 # What is shipped.
 
 ROOT = Path(__file__).parents[2]
-SHIPPED = sorted([*ROOT.glob("examples/*.yaml"), *ROOT.glob("fedcore/cli/jobs/*.yaml")])
+SHIPPED = sorted([*ROOT.glob("examples/*.yaml"), *ROOT.glob("fedcore/cli/demos/*.yaml")])
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)

@@ -11,7 +11,7 @@ from obstore.store import MemoryStore
 
 from fedcore.coordinator import main
 from fedcore.coordinator.job_file import read_job_input
-from fedcore.reporting.run_directory import RunCompleteError
+from fedcore.runs.directory import RunCompleteError
 from fedcore.strategy import Done, Request, Strategy
 from fedcore.tasks import Trained
 from tests.reference import harness

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedcore.engine.restart_policy import Cause, RestartPolicy
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.reporting.summary import End
+from fedcore.runs.summary import End
 from fedcore.supervision.supervisor import (
     COORDINATOR_ALONE_SECONDS,
     DISMISSAL_SECONDS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.spec.times import format_time
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)

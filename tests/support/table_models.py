@@ -6,9 +6,9 @@ import numpy as np
 import polars as pl
 from safetensors.numpy import save_file
 
-from fedcore.models import regression
-from fedcore.models.boosting import Boosting, BoostingTask
-from fedcore.models.network import TableNetwork
+from fedcore.analyses import regression
+from fedcore.analyses.boosting import Boosting, BoostingTask
+from fedcore.analyses.network import TableNetwork
 from fedcore.strategy import FedAvg, run_in_process
 from fedcore.tasks import Context
 

@@ -39,7 +39,13 @@ _OPTIONS = {"stdin", "stdout", "stderr", "cwd", "env", "text"}
 
 @cache
 def _launcher():
-    commands = ["fedcore.cli.run", "fedcore.cli.runs", "fedcore.coordinator.main", "fedcore.worker.worker", "fedcore.sites.runner"]
+    commands = [
+        "fedcore.cli.run",
+        "fedcore.cli.runs",
+        "fedcore.coordinator.main",
+        "fedcore.worker.worker",
+        "fedcore.federation.site.runner",
+    ]
     return Launcher([*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])])
 
 

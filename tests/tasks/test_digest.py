@@ -1,4 +1,4 @@
-"""Which files identify a project's code. tests/sites/test_same_code.py compares the ways to install it."""
+"""Which files identify a project's code. tests/federation/site/test_same_code.py compares the ways to install it."""
 
 import site
 

@@ -2,7 +2,7 @@
 
 import polars as pl
 
-from fedcore.models.network import TableNetwork
+from fedcore.analyses.network import TableNetwork
 
 
 def task(context):

@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 SIGNALS = {
     "torch": signal.SIGUSR1,
     "torchvision": signal.SIGUSR2,
-    "fedcore.models.regression": signal.SIGURG,
-    "fedcore.models.boosting": signal.SIGIO,
+    "fedcore.analyses.regression": signal.SIGURG,
+    "fedcore.analyses.boosting": signal.SIGIO,
 }
 """Libraries that the server imports on a signal. Whether a task needs them is known only after the server has started."""
-_TABLES = ("polars", "fedcore.tables.columns", "fedcore.tables.delimited", "fedcore.strategy.check")
-_COMPANIONS = {"torch": ("torch._dynamo",), "fedcore.models.regression": _TABLES, "fedcore.models.boosting": _TABLES}
+_TABLES = ("polars", "fedcore.analyses.tables.columns", "fedcore.analyses.tables.delimited", "fedcore.strategy.check")
+_COMPANIONS = {"torch": ("torch._dynamo",), "fedcore.analyses.regression": _TABLES, "fedcore.analyses.boosting": _TABLES}
 """What the processes would import later. PyTorch does so for the first optimizer."""
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an import may query it."""

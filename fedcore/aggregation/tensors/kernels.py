@@ -173,7 +173,7 @@ class Kernels:
         """Return the index and gain of the best candidate, and fill ``below``. The index is -1 if no gain exceeds ``min_gain``.
 
         The first four arrays are int64 of shapes (bins + 2, 2), (bins, 2), (2,) and (3, k), and ``limits`` is float64 of shape (4,).
-        `fedcore.models.boosting.splits.SplitFinder` describes them.
+        `fedcore.analyses.boosting.splits.SplitFinder` describes them.
         """
         gain, arrays = _DOUBLE(min_gain), map(_address, (below, histogram, total, candidates, limits))
         return self._best_split(ctypes.byref(gain), *arrays, len(histogram), candidates.shape[1]), gain.value

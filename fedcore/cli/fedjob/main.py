@@ -21,7 +21,7 @@ from fedcore.version import build_version
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.cli.fedjob.api_client import Http
+    from fedcore.jobs.kubernetes.api_client import Http
 
 _TERMINATED = 143
 _INTERRUPTED = 130
@@ -143,7 +143,7 @@ Kubeconfig = Annotated[
 @contextmanager
 def _errors() -> Iterator[None]:
     """End the command with the message and exit code of an error."""
-    from fedcore.cli.fedjob.errors import CommandError
+    from fedcore.jobs.kubernetes.errors import CommandError
 
     try:
         yield
@@ -157,7 +157,7 @@ def _errors() -> Iterator[None]:
 @contextmanager
 def _cluster(namespace: str | None, context: str | None, kubeconfig: Path | None) -> Iterator[tuple[Http, str]]:
     """Connect to the cluster, and handle errors."""
-    from fedcore.cli.fedjob.kubectl import Target, connect
+    from fedcore.jobs.kubernetes.kubectl import Target, connect
 
     with _errors(), connect(Target(namespace, context, kubeconfig)) as (http, chosen):
         yield http, chosen
@@ -200,12 +200,12 @@ def submit(
         raise typer.BadParameter("cannot be combined with --replace or --dry-run", param_hint="--continue")
     from datetime import UTC, datetime
 
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
-    from fedcore.cli.fedjob.sites import admitted_sites
-    from fedcore.cli.fedjob.submit import SubmitOptions, continue_job, prepare
-    from fedcore.cli.fedjob.submit import submit as create
-    from fedcore.cli.fedjob.watch import WatchOptions
-    from fedcore.cli.fedjob.watch import watch as watch_now
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.sites import admitted_sites
+    from fedcore.jobs.kubernetes.submit import SubmitOptions, continue_job, prepare
+    from fedcore.jobs.kubernetes.submit import submit as create
+    from fedcore.jobs.kubernetes.watch import WatchOptions
+    from fedcore.jobs.kubernetes.watch import watch as watch_now
 
     def find_sites(wanted: str | None) -> list[str]:
         with _cluster(wanted, context, kubeconfig) as (http, chosen):
@@ -255,8 +255,8 @@ def evaluate(
 
     Submits a job that trains nothing, and waits for each site's approval. Exit codes: the same as for submit.
     """
-    from fedcore.cli.evaluation_project import evaluation_project
     from fedcore.cli.hub import reporting_errors
+    from fedcore.jobs.evaluation_project import evaluation_project
 
     with reporting_errors(), evaluation_project(run, project, best=best, ships=True, sites=sites) as made:
         submit(
@@ -295,8 +295,8 @@ def watch(
     if log_format not in {"text", "json"}:
         raise typer.BadParameter(f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format")
     seconds = _seconds(timeout)
-    from fedcore.cli.fedjob.watch import WatchOptions
-    from fedcore.cli.fedjob.watch import watch as watch_now
+    from fedcore.jobs.kubernetes.watch import WatchOptions
+    from fedcore.jobs.kubernetes.watch import watch as watch_now
 
     options = WatchOptions(timeout_seconds=seconds, log_format="json" if log_format == "json" else "text")
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
@@ -320,8 +320,8 @@ def resume(
 
     Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or access denied.
     """
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
-    from fedcore.cli.fedjob.resume import resume as resume_now
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.resume import resume as resume_now
 
     target = Target(namespace, context, kubeconfig)
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
@@ -343,8 +343,8 @@ def open_(
 
     Exit codes: 0 the job has ended, 1 deleted, 2 job not found or already ended, 4 cluster unreachable or access denied, 130 interrupted.
     """
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
-    from fedcore.cli.fedjob.open import open_page
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.open import open_page
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         kubectl = Kubectl(Target(namespace, context, kubeconfig), chosen)
@@ -374,9 +374,9 @@ def report(
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job not found or nothing to copy
     yet, 4 cluster unreachable or access denied.
     """
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
-    from fedcore.cli.fedjob.report import ReportOptions
-    from fedcore.cli.fedjob.report import report as write_report
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.report import ReportOptions
+    from fedcore.jobs.kubernetes.report import report as write_report
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         kubectl = Kubectl(Target(namespace, context, kubeconfig), chosen)
@@ -414,8 +414,8 @@ def logs(
         raise typer.BadParameter("the coordinator has no index", param_hint="--index")
     if previous and (attempt is not None or follow):
         raise typer.BadParameter("cannot be combined with --attempt or --follow", param_hint="--previous")
-    from fedcore.cli.fedjob.logs import LogsOptions
-    from fedcore.cli.fedjob.logs import logs as print_logs
+    from fedcore.jobs.kubernetes.logs import LogsOptions
+    from fedcore.jobs.kubernetes.logs import logs as print_logs
 
     options = LogsOptions(
         role="coordinator" if role == "coordinator" else "worker" if role == "worker" else None,
@@ -448,8 +448,8 @@ def invite(
 
     Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access denied.
     """
-    from fedcore.cli.fedjob.federation import invite as write_invitation
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.federation import invite as write_invitation
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
 
     with _cluster(gateway_namespace, context, kubeconfig) as (_, chosen):
         written = write_invitation(Kubectl(Target(chosen, context, kubeconfig), chosen), _names(sites), invitation, address, ca_file)
@@ -472,9 +472,9 @@ def admit(
 
     Exit codes: 0 admitted, 2 a reply cannot be used, 4 cluster unreachable or access denied.
     """
-    from fedcore.cli.fedjob.federation import admit as create_sites
-    from fedcore.cli.fedjob.federation import read_replies
-    from fedcore.cli.fedjob.kubectl import Kubectl, Target
+    from fedcore.jobs.kubernetes.federation import admit as create_sites
+    from fedcore.jobs.kubernetes.federation import read_replies
+    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
     from fedcore.protocol.auth.keys import show_fingerprint
 
     with _errors():
@@ -494,7 +494,7 @@ def sites(*, namespace: Namespace = None, context: Context = None, kubeconfig: K
     """
     from datetime import UTC, datetime
 
-    from fedcore.cli.fedjob.sites import list_sites
+    from fedcore.jobs.kubernetes.sites import list_sites
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
         print(list_sites(http, chosen, datetime.now(UTC)))
@@ -508,8 +508,8 @@ def why(job: Job, *, namespace: Namespace = None, context: Context = None, kubec
     """
     from datetime import UTC, datetime
 
-    from fedcore.cli.fedjob.explain import explain
-    from fedcore.cli.fedjob.watcher import JobSource
+    from fedcore.jobs.kubernetes.explain import explain
+    from fedcore.jobs.kubernetes.watcher import JobSource
     from fedcore.reporting.views.terminal import wrapped
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):

@@ -21,7 +21,7 @@ from fedcore.coordinator.metrics.counters import READ_COUNTERS
 from fedcore.coordinator.metrics.gauges import WorkerSelection, job_series, read_workers, worker_series
 from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
 from fedcore.http_server.bodies import send_response
-from fedcore.reporting.trackers import Trackers
+from fedcore.runs.trackers import Trackers
 from fedcore.version import build_version
 
 if TYPE_CHECKING:

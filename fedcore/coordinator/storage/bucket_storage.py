@@ -12,15 +12,15 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
-from fedcore.coordinator.object_storage.bucket import Bucket
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
-from fedcore.coordinator.object_storage.manifest import STORED
-from fedcore.coordinator.object_storage.working_copy import WorkingCopy, describe_mismatch
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.protocol.run_files import MODEL, RESULTS, SUM, VERSIONS
-from fedcore.reporting.run_directory import count_continuations
+from fedcore.runs.directory import count_continuations
+from fedcore.runs.object_storage.bucket import Bucket
+from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.runs.object_storage.manifest import STORED
+from fedcore.runs.object_storage.working_copy import WorkingCopy, describe_mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
     from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
-    from fedcore.reporting.run_directory import RunMismatchError
+    from fedcore.runs.directory import RunMismatchError
 
 EVENTS_SECONDS = 30.0
 """Interval at which events are committed between checkpoints. These commits are also how an idle coordinator learns that another one has

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from fedcore.coordinator.object_storage.bucket import Bucket
-from fedcore.coordinator.object_storage.errors import BucketError, BucketUnavailableError
-from fedcore.coordinator.object_storage.manifest import MANIFEST
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress import BUCKET_UNAVAILABLE, Progress
 from fedcore.protocol.reasons import Phase
+from fedcore.runs.object_storage.bucket import Bucket
+from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
+from fedcore.runs.object_storage.manifest import MANIFEST
 
 if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count
 from fedcore.coordinator.errors import StartupError
-from fedcore.protocol.events import FileDamaged, RolledBack
+from fedcore.protocol.events import FileDamaged, RolledBack, RoundClosed, RoundOpened, VersionEvaluated, parse_event
 from fedcore.protocol.strategy import NOTES
 
 if TYPE_CHECKING:
@@ -15,8 +15,9 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.checkpoints import Damage, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.privacy.secure_aggregation.rounds import HeldSum
-    from fedcore.protocol.events import Event, VersionEvaluated
-    from fedcore.reporting.run_state import RunState
+    from fedcore.protocol.events import Event
+    from fedcore.runs.event_log import EventLog
+    from fedcore.runs.state import RunState
 
 
 class Recovery(NamedTuple):
@@ -81,3 +82,28 @@ def recover(
 
 def _is_newer(version: int, other: int | None) -> bool:
     return other is None or version > other
+
+
+def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
+    """Append the events that are missing because the coordinator crashed right after it had written a version.
+
+    The checkpoint contains these events. They get the time of the last logged event, so that the interruption does not count as running
+    time. A round may have closed more than once, if its first checkpoint was damaged, so only events since its last opening count as
+    already logged.
+    """
+    opened_at = None
+    logged: set[tuple[object, ...]] = set()
+    last = None if log.last is None else log.last.time
+    for event in log.past(RoundOpened, RoundClosed, VersionEvaluated):
+        if isinstance(event, RoundOpened) and event.round == resumed.version:
+            opened_at, logged = event.time, set()
+        else:
+            logged.add((event.event, getattr(event, "round", None), getattr(event, "version", None)))
+    for name, fields in resumed.state.get("closed", []):
+        if (name, fields.get("round"), fields.get("version")) in logged:
+            continue
+        missing = parse_event({"event": name, **fields})
+        assert missing is not None
+        if isinstance(missing, RoundClosed):
+            missing = missing.model_copy(update={"opened_at": opened_at})
+        log.append(missing, resume=resumed.state["resume"], time=last)

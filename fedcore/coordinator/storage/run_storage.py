@@ -12,7 +12,7 @@ from fedcore.protocol.run_files import SUM, VERSIONS
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from fedcore.reporting.run_directory import RunMismatchError
+    from fedcore.runs.directory import RunMismatchError
 
 
 class RunStorage:

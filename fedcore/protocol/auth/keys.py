@@ -5,7 +5,7 @@ the nonce together with the coordinator's public key, its own index and its atte
 coordinator therefore cannot replay a site's signature to join another coordinator's job.
 
 The attempt is always 1. A higher attempt would replace a connected worker, which would let anyone with a copy of the key lock out its
-owner. A site authenticates to a hub in the same way (`fedcore.sites.offers`), with index and attempt 0.
+owner. A site authenticates to a hub in the same way (`fedcore.federation.offers`), with index and attempt 0.
 
 Signatures are Ed25519 (RFC 8032).
 """

@@ -14,13 +14,13 @@ from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LOGS, MODEL, RESULTS, ROUNDS, STATE, SUMMARY, UPDATES
 from fedcore.reporting.intervals import limits, read_intervals
-from fedcore.reporting.results import result_files, result_tables
-from fedcore.reporting.run_directory import read_events
-from fedcore.reporting.sites import SiteResults
-from fedcore.reporting.summary import describe_best_coverage, describe_caveats, describe_phase, metric_source
+from fedcore.reporting.results_by_site import SiteResults
+from fedcore.reporting.strategy_files import result_files, result_tables
 from fedcore.reporting.validation import validation_table
 from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned, span
 from fedcore.reporting.views.terminal import align
+from fedcore.runs.directory import read_events
+from fedcore.runs.summary import describe_best_coverage, describe_caveats, describe_phase, metric_source
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from fedcore.metrics.bootstrap import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.messages import MAX_METRICS, MAX_REASON_CHARS, ModelScore, TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.seeds import task_seed
-from fedcore.simulation.baselines.site_report import SiteComparison
+from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.tasks.progress import report_progress
 from fedcore.tasks.task import temporary_state_dir
 

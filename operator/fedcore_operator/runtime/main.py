@@ -30,8 +30,8 @@ from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
 from fedcore_operator.runtime.check import CheckResult, check_installation
 from fedcore_operator.runtime.executor import Executor
+from fedcore_operator.runtime.gateway import run_hub
 from fedcore_operator.runtime.health import Health
-from fedcore_operator.runtime.hub import run_hub
 from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
 from fedcore_operator.runtime.progress_poller import ProgressPoller

@@ -18,7 +18,6 @@ from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
-from fedcore.coordinator.storage.event_log import EventLog
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.engine import messages as msg
 from fedcore.engine.state import GlobalModel
@@ -26,7 +25,8 @@ from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.messages import Hello, TaskKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
-from fedcore.reporting.run_directory import read_events
+from fedcore.runs.directory import read_events
+from fedcore.runs.event_log import EventLog
 from fedcore.spec import Spec
 from support.events import make_event
 from support.scraped import Scrape

@@ -12,14 +12,14 @@ import pytest
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.result import ResultWriter
-from fedcore.coordinator.storage import event_log
 from fedcore.engine.messages import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.run_directory import RunMismatchError, read_events, reopen_run
-from fedcore.reporting.run_state import RunState
-from fedcore.reporting.summary import describe_caveats, summarize
+from fedcore.runs import event_log
+from fedcore.runs.directory import RunMismatchError, read_events, reopen_run
+from fedcore.runs.state import RunState
+from fedcore.runs.summary import describe_caveats, summarize
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand

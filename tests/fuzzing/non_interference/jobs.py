@@ -9,11 +9,12 @@ from unittest.mock import patch
 import numpy as np
 
 from fedcore.aggregation.tensors.request import REQUEST
-from fedcore.models import regression
-from fedcore.models.boosting import Boosting, BoostingTask
-from fedcore.models.statistics import PooledStatistics
+from fedcore.analyses import regression
+from fedcore.analyses.boosting import Boosting, BoostingTask
+from fedcore.analyses.statistics import task as statistics
+from fedcore.analyses.statistics.strategy import PooledStatistics
 from fedcore.strategy import in_process
-from fedcore.tasks import Context, statistics
+from fedcore.tasks import Context
 from fedcore.tasks.task import DatasetRules
 from tests.fuzzing.coordinator import fast_folder
 from tests.fuzzing.non_interference.tasks import make_model, make_table
@@ -107,7 +108,7 @@ _TASK = Job("tests.fuzzing.non_interference.tasks:CarelessTask", _draw_model)
 _STRATEGY = replace(_TASK, draw_model=_draw_request, methods=["train", "count"])
 _TREES = {"target": "sick", "objective": "binary", "maxDepth": "2", "maxBins": "4", "validationFraction": "0.5"}
 _BOOSTING = Job(
-    "fedcore.models.boosting:BoostingTask",
+    "fedcore.analyses.boosting:BoostingTask",
     _draw_boosting,
     {"features": "level, ward", "categorical": "ward", **_TREES},
     ["summarize", "count_categories", "count_values", "histograms"],
@@ -117,9 +118,9 @@ JOBS = {
     "task": _TASK,
     "strategy": _STRATEGY,
     "script": Job("train.py", _draw_model, {"args": "{data}"}),
-    "statistics": Job("fedcore.tasks.statistics:task", _draw_statistics, {"columns": "{level: number, sick: [0, 1]}"}, ["sums"]),
+    "statistics": Job("fedcore.analyses.statistics.task:task", _draw_statistics, {"columns": "{level: number, sick: [0, 1]}"}, ["sums"]),
     "regression": Job(
-        "fedcore.models.regression:task",
+        "fedcore.analyses.regression:task",
         _draw_regression,
         {"model": "logistic", "formula": "sick ~ level + ward", "standardErrors": "robust", "heterogeneity": "true"},
         ["categories", "column_sums", "derivatives"],

@@ -8,7 +8,10 @@ from unittest.mock import patch
 
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
+from fedcore.federation.site.approved_files import ApprovedFiles
+from fedcore.federation.site.gate import gate
 from fedcore.integrations.scripts import loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
@@ -16,11 +19,8 @@ from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, UpdateReport, to_struct
-from fedcore.simulation.baselines.site_report import SiteComparison
-from fedcore.sites.approved_files import ApprovedFiles
-from fedcore.sites.gate import gate
+from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.spec import loading
-from fedcore.tables import reading
 from tests.fuzzing.coordinator import fast_folder
 from tests.fuzzing.non_interference.tasks import SCRIPT, make_table
 from tests.fuzzing.site import Site

@@ -8,7 +8,7 @@ import pytest
 from fedcore.integrations.flower.errors import FlowerAppError
 from fedcore.integrations.flower.project import FlowerProject, node_config
 from fedcore.integrations.flower.versions import check_flwr_version
-from fedcore.local.job_files import find_job_file, read_project
+from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.spec.loading import InvalidJobError
 from fedcore.tasks.errors import InvalidParameterError
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
+from fedcore.federation.site.policy import JobRule
 from fedcore.integrations.scripts.task import load_script
-from fedcore.sites.policy import JobRule
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import EntrypointError, TaskSetupError

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedcore.cli.fedjob.explain import explain
-from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.api.profiles import with_bucket

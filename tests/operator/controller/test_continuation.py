@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.cli.fedjob.explain import explain
-from fedcore.cli.fedjob.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import Reason, condition
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION

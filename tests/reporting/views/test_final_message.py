@@ -6,7 +6,7 @@ import pytest
 
 from fedcore._util.process.log import log_event
 from fedcore.reporting.views.final_message import closing
-from tests.reporting.test_sites import result
+from tests.reporting.test_results_by_site import result
 
 SUMMARY = {
     "phase": "Succeeded",

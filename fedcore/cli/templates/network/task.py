@@ -1,6 +1,6 @@
 """A neural network on the sites' tables that keeps its preprocessing, for `fedcore predict` and `fedcore export`."""
 
-from fedcore.models.network import TableNetwork
+from fedcore.analyses.network import TableNetwork
 
 
 def task(context):

@@ -1,0 +1,80 @@
+"""Describe a model for those who receive it, from the records beside its file.
+
+References
+----------
+Mitchell et al., Model Cards for Model Reporting, FAT* 2019, arXiv:1810.03993.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from jinja2 import Template
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.text import one_line
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, SITE_REPORT
+from fedcore.reporting.intervals import read_intervals, with_interval
+from fedcore.reporting.write_report import read_summary
+from fedcore.runs.summary import describe_caveats, metric_source
+from fedcore.spec.loading import load_job
+from fedcore.version import build_version
+
+if TYPE_CHECKING:
+    from fedcore.analyses.prediction.models import TableModel
+
+
+@dataclass(frozen=True, slots=True)
+class _Provenance:
+    facts: dict[str, object] = field(default_factory=dict)
+    metrics: dict[str, str] = field(default_factory=dict)
+    caveats: list[str] = field(default_factory=list)
+
+
+def model_card(model: TableModel, file: Path) -> str:
+    """Return the card as Markdown. The file may be in a run directory, in a site's job folder, or on its own."""
+    provenance = _Provenance()
+    if file.name in {MODEL, BEST_MODEL} and file.with_name(EVENTS).exists():
+        provenance = _read_run(file.parent, is_best=file.name == BEST_MODEL)
+    elif file.name == MODEL and file.with_name(SITE_REPORT).exists():
+        report = json.loads(file.with_name(SITE_REPORT).read_bytes())
+        provenance = _Provenance({name: report.get(name) for name in ("job", "result", "ended")})
+    provenance.facts.update({f"SHA-256 of {file.name}": hash_file(file), "exported by": f"FedCore {build_version()}"})
+    source = (Path(__file__).parent / "templates/README.md.j2").read_text("utf-8")
+    return str(Template(source, trim_blocks=True, keep_trailing_newline=True, finalize=_escape).render(model=model, origin=provenance))
+
+
+def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
+    summary, spec = read_summary(run_dir), load_job(run_dir / JOB).spec
+    message = "" if is_best else summary["message"]  # it describes the last model
+    facts: dict[str, object] = {"job": summary["job"], "result": f"{summary['phase']}: {message}".removesuffix(": ")}
+    if spec.study is not None:
+        facts |= {"study": spec.study.title, "purpose": spec.study.purpose, "contact": spec.study.contact}
+    selected, caveats = summary.get("best", {}) if is_best else summary, describe_caveats(summary)
+    if spec.rounds:
+        facts |= {
+            "training sites": ", ".join(summary.get("sites", ())),
+            "rounds": selected.get("round", summary["rounds_completed"]),
+            "secure aggregation": "no" if spec.masking is None else "yes",
+            "differential privacy": "no" if spec.privacy is None else "yes",
+        }
+    else:
+        caveats.append("this job only evaluated the model; export the job that trained it for a record of the training")
+    facts["validation sites"] = ", ".join(summary.get("validation_sites", ()))
+    if is_best:
+        caveats.append(f"this model was selected for its {summary.get('main_metric')}, so that value is optimistic")
+    metrics = {}
+    for name, value in (selected.get("metrics") or {}).items():
+        if name not in summary.get("metrics_server", ()):
+            source = metric_source(name, summary.get("metrics_pooled"), summary.get("evaluators", 0), summary.get("metrics_noisy"))
+            metrics[f"{name} ({source})"] = with_interval(value, read_intervals(selected).get(name))
+    return _Provenance(facts, metrics, caveats)
+
+
+def _escape(value: object) -> str:
+    """Keep the text of a model or job from becoming markup."""
+    return re.sub(r"[\\`*|<\[]", r"\\\g<0>", one_line(str(value)))

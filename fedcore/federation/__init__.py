@@ -1,0 +1,12 @@
+"""Federations: organizations that approve a job, and run its workers on their own data.
+
+- `hub`: the organizer's side, with a queue of jobs behind one port
+- `site`: an organization's side, with its policy and the gate through which everything leaves
+- `console`: the web pages on which a site's data steward decides
+- `invitation`: how organizer and site exchange their keys
+- `offers`: how a site learns of its jobs
+- `coordinator_api`: the calls that a job's coordinator answers for sites
+- `code_reports`, `final_model`, `site_results`: the rest of what passes between the two sides
+
+Training imports nothing from here. A coordinator and a worker are given the parts that they need.
+"""

@@ -1,0 +1,92 @@
+"""What has left a site in one job, according to the audit log that `fedcore.federation.site.gate` writes.
+
+A line is written before its message is sent, so these are upper bounds. With secure aggregation, a round has two ``sent`` lines: the first
+offers keys, and only the second, which has ``bytes``, is an answer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Self
+
+from fedcore.federation.site.decision import WITHHELD
+from fedcore.metrics.statistic import reveals_scores
+from fedcore.privacy.secure_aggregation.metrics import STATISTIC, TRAIN_LOSS, metric_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+
+@dataclass(slots=True)
+class SiteTraffic:
+    """Totals over all of the site's workers."""
+
+    datasets: set[str] = field(default_factory=set)
+    levels: set[str] = field(default_factory=set)
+    columns: list[list[str] | None] = field(default_factory=list)
+    """For each time that a worker has joined. None if the code could read all."""
+    samples: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The numbers of training and validation samples that each worker slot has reported last."""
+    masked: int = 0
+    """Number of masked answers, including repeated ones."""
+    unmasked: int = 0
+    answer_bytes: int = 0
+    has_initial_weights: bool = False
+    masked_metrics: set[str] = field(default_factory=set)
+    unmasked_metrics: set[str] = field(default_factory=set)
+    unmasked_histograms: set[str] = field(default_factory=set)
+    """The metrics that were sent as histograms of scores."""
+    metric_reports: int = 0
+    """Number of messages with unmasked metrics, including repeated ones."""
+    has_comparison: bool = False
+    has_named_withheld: bool = False
+    """Whether the organizer was told which metrics stay at the site."""
+    sums: dict[frozenset[int], set[int]] = field(default_factory=dict)
+    """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only shared sums of metrics."""
+
+    @classmethod
+    def of(cls, lines: Iterable[Mapping[str, Any]]) -> Self:
+        """Add up the lines of one job."""
+        self, asked = cls(), {}
+        for line in lines:
+            slot = line.get("index") or 0
+            match line["event"]:
+                case "joined":
+                    self.datasets.add(line["dataset"])
+                    self.levels.add(line["disclosure"])
+                    self.columns.append(line.get("columns"))
+                case "registered":
+                    samples, held_out = (0 if line.get(f"{name}_unknown") else line.get(name, 0) for name in ("samples", "eval_samples"))
+                    self.samples[slot] = samples, held_out
+                case "told":
+                    self.has_named_withheld |= line.get("note", "").startswith(WITHHELD)
+                case "asked":
+                    asked[slot] = line["kind"]
+                case "sent" if asked.get(slot) == "init":
+                    self.has_initial_weights |= "bytes" in line
+                case "sent":
+                    self._add_message(line)
+                case "summed":
+                    if "members" in line:
+                        self.sums.setdefault(frozenset(line["members"]), set()).update([line["round"]] * (asked.get(slot) == "train"))
+                    for name, holders in line.get("metrics", {}).items():
+                        self.masked_metrics.add(_plain_name(name))
+                        self.sums.setdefault(frozenset(holders), set())
+        return self
+
+    def _add_message(self, line: Mapping[str, Any]) -> None:
+        report = line["report"]
+        if "bytes" in line and "round" in line:
+            self.masked += "sum" in report
+            self.unmasked += "sum" not in report
+            self.answer_bytes += line["bytes"]
+        names = [name for part in ("metrics", "statistics", "train_metrics") for name in report.get(part, ())]
+        names += ["loss"] * (TRAIN_LOSS in report)
+        self.unmasked_metrics.update(names)
+        self.unmasked_histograms.update(name for name, text in report.get("statistics", {}).items() if reveals_scores(text))
+        self.metric_reports += bool(names)
+        self.has_comparison |= any(one.get("metrics") for one in report.get("scores", ()))
+
+
+def _plain_name(summed: str) -> str:
+    return "loss" if summed == TRAIN_LOSS else metric_name(summed) if summed.startswith(STATISTIC) else summed.partition(".")[2]

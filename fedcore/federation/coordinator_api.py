@@ -1,0 +1,222 @@
+"""Handles the calls of ``fedcore site run``: reports, offers, the project, the results and the final model.
+
+See `fedcore.federation.offers`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.process.log import log_event, log_repeated
+from fedcore._util.text import one_line
+from fedcore.engine import messages as msg
+from fedcore.federation.code_reports import CodeReports
+from fedcore.federation.final_model import FinalModel
+from fedcore.federation.offers import DELIVERING, Offer, sign_offers, sign_results
+from fedcore.protocol.errors import RpcFaultError
+from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPromised, RunStarted
+from fedcore.protocol.messages import FaultCode
+from fedcore.protocol.reasons import Phase
+from fedcore.protocol.run_files import EVENTS, worker_name
+from fedcore.runs.directory import find_undelivered, find_without_results, read_events
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.coordinator.runtime import Runtime
+    from fedcore.federation.offers import SiteReport
+    from fedcore.protocol.auth.keys import Challenger
+    from fedcore.spec import Site
+
+_REASONS = {"waiting": "it is waiting for approval", "declined": "it has declined the job", "paused": "it has paused the job"}
+_SETTLED = {"done", "declined", "refused"}
+_AWAY_SECONDS = 15.0
+"""Three missed polls."""
+
+
+class SiteApi:
+    """Serves the sites of one job.
+
+    Parameters
+    ----------
+    runtime : Runtime
+        Runs the engine.
+    job : str
+        Name of the job.
+    run_dir : Path
+        Where its results are.
+    project : Path, optional
+        The archive of ``spec.project``.
+    promises_results : bool
+        Whether sites that poll are owed the results. False if a hub serves them instead.
+    """
+
+    def __init__(self, runtime: Runtime, job: str, run_dir: Path, project: Path | None = None, *, promises_results: bool = True) -> None:
+        self._runtime = runtime
+        self._job = job
+        self._run_dir = run_dir
+        self._project = project
+        self._promises_results = promises_results
+        self._code = CodeReports(resumed=runtime.event_log.resume > 0)
+        self._reports: dict[str, SiteReport] = {}
+        self._heard: dict[str, float] = {}
+        self._fetched: set[str] = set()
+        self._polled = asyncio.Event()
+        self._packing = asyncio.Lock()
+        self._results = b""
+        self.contested: Counter[str] = Counter()
+        """For each site, the number of registrations with its key that were refused because another process holds the slot."""
+        self.has_delivered = False
+        """Whether a site has confirmed the results or the final model to this process."""
+
+    def offer(self, hub: Challenger, token: str, report: SiteReport) -> dict[str, Any]:
+        """Handle a site's poll for jobs: record its report, and return a signed offer of this job."""
+        engine, site = self._runtime.engine, self._identify(hub, token)
+        self._take_report(site, report)
+        offer = Offer.of(
+            engine.spec,
+            site,
+            uid=engine.run_id,
+            name=self._job,
+            coordinator_key=hub.public,
+            code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
+            submitted=self._submitted,
+            pending=tuple(one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}),
+            phase=DELIVERING if self._lacks_model(site.name) else str(engine.phase),
+            restarts=self._runtime.event_log.resume,
+            contested=self.contested[site.name],
+        )
+        return sign_offers(hub, token, [offer])
+
+    def project(self, hub: Challenger, token: str) -> bytes:
+        """Return the archive of the job's code, if it is offered to the sites."""
+        self._identify(hub, token)
+        project = self._runtime.engine.spec.project
+        if self._project is None or project is None or not project.for_sites:
+            raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
+        return self._project.read_bytes()
+
+    async def results(self, hub: Challenger, token: str) -> dict[str, Any]:
+        """Return the signed results to a site that has taken part."""
+        from fedcore.federation.site_results import pack_results  # slow to import
+
+        site = self._identify(hub, token)
+        if not await self._runtime.confirm_end():
+            raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
+        if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(site.slots):
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
+        async with self._packing:
+            try:
+                self._results = self._results or await asyncio.to_thread(pack_results, self._run_dir)
+            except OSError as error:
+                log_event("results_unreadable", at="warning", error=str(error))
+                raise RpcFaultError(FaultCode.BUSY, "the results cannot be read at the moment") from None
+        self._fetched.add(site.name)
+        return sign_results(hub, token, self._results)
+
+    async def model(self, hub: Challenger, token: str, index: int, part: int) -> dict[str, Any]:
+        """Return a signed part of the final model to a site that was away at the end."""
+        site = self._identify(hub, token)
+        if not await self._runtime.confirm_end():
+            raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
+        if not self._lacks_model(site.name):
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
+        try:
+            return self._final_model.sign_part(hub, token, self._runtime.engine.spec, site, index=index, part=part)
+        except (OSError, ValueError) as error:
+            log_repeated("model_unreadable", site.name, error=str(error))
+            raise RpcFaultError(FaultCode.BUSY, "the final model cannot be read at the moment") from None
+
+    async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
+        """After the end, wait until the sites have confirmed the results. Those that were away count only with ``include_away``."""
+        if seconds <= 0 or not self._admitted:
+            return
+        away = set() if include_away else self._find_away()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while any(site.name in (self._owed | self._undelivered) - away for site in self._admitted):
+                    self._polled.clear()
+                    await self._polled.wait()
+
+    def _find_away(self) -> set[str]:
+        if self._runtime.engine.phase is Phase.SUCCEEDED:
+            return set(self._undelivered)
+        since = self._runtime.now() - _AWAY_SECONDS
+        return {name for name in self._owed if self._heard.get(name, since) <= since}
+
+    def recheck(self) -> None:
+        """Make `wait_for_sites` notice a change of the job's sites."""
+        self._polled.set()
+
+    @property
+    def _admitted(self) -> list[Site]:
+        return [site for site in self._runtime.engine.spec.workers.sites if not site.suspended]
+
+    @cached_property
+    def _submitted(self) -> float:
+        return next((event.time.timestamp() for event in read_events(self._run_dir / EVENTS, RunStarted)), 0.0)
+
+    @cached_property
+    def _owed(self) -> set[str]:
+        """The sites that have yet to confirm the results. Read it only after the end."""
+        return find_without_results(self._run_dir)
+
+    @cached_property
+    def _undelivered(self) -> set[str]:
+        """The sites that have yet to confirm the final model. Read it only after the end."""
+        return find_undelivered(self._run_dir)
+
+    @cached_property
+    def _final_model(self) -> FinalModel:
+        return FinalModel(self._run_dir)
+
+    def _lacks_model(self, site: str) -> bool:
+        return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
+
+    def _identify(self, hub: Challenger, token: str) -> Site:
+        site = next((one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None)
+        if site is None:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name a site with this key, or the site is suspended")
+        hub.accept(token)
+        return site
+
+    def _own(self, by_job: dict[str, Any]) -> str:
+        """Return this job's entry in a report. Behind a hub, sites know the job by its UID."""
+        return one_line(by_job.get(self._runtime.engine.run_id) or by_job.get(self._runtime.uid, ""))
+
+    def _state(self, site: str) -> str:
+        return self._own(self._reports[site].states) if site in self._reports else ""
+
+    def _is_served(self, site: str) -> bool:
+        if self._runtime.engine.phase is Phase.FAILED and site in self._fetched:
+            return True  # the site expects a model until its hub reports the failure, and a gateway does that only after our exit
+        return self._state(site) in _SETTLED and not self._lacks_model(site)
+
+    def _take_report(self, site: Site, report: SiteReport) -> None:
+        runtime, before = self._runtime, self._reports.get(site.name)
+        self._reports[site.name], self._heard[site.name] = report, runtime.now()
+        state = self._state(site.name)
+        workers = [worker_name(index) for index in sorted(site.slots)]
+        if runtime.engine.phase not in {Phase.SUCCEEDED, Phase.FAILED}:
+            if before is None and self._promises_results:
+                runtime.carry_out([ResultsPromised(site=site.name, workers=workers)])
+            if report != before:
+                reason = self._own(report.refused) or _REASONS.get(state, "")
+                log_event("site", name=site.name, version=report.version, refuses=reason or None)
+                runtime.handle(msg.ReportSite(site.name, reason, self._own(report.notes)))
+            return
+        if state == "done" and self._lacks_model(site.name):
+            self._undelivered.discard(site.name)
+            self._record_delivery(ModelDelivered(site=site.name, workers=workers))
+        if site.name in self._owed and self._is_served(site.name):
+            self._owed.discard(site.name)
+            self._record_delivery(ResultsDelivered(site=site.name))
+
+    def _record_delivery(self, event: ModelDelivered | ResultsDelivered) -> None:
+        self.has_delivered = True
+        self._runtime.carry_out([event])
+        self._polled.set()

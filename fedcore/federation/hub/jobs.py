@@ -1,0 +1,222 @@
+"""A hub's job on disk: a run directory with two more files. Commands write the request, and only the server writes the status.
+
+Whether a job has ended is decided by its event log, so a lost or outdated status cannot make it run again.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any, Literal
+
+from pydantic import BaseModel, ValidationError
+
+from fedcore._util.files.strict_model import Model
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_event, log_failure
+from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.events import ModelDelivered
+from fedcore.protocol.run_files import EVENTS, SUMMARY, worker_name
+from fedcore.reporting.write_report import can_draw, read_summary, write_report
+from fedcore.runs.directory import (
+    RunDirectoryLockedError,
+    RunMismatchError,
+    check_same_run,
+    find_undelivered,
+    lock_run_dir,
+    publish_best_version,
+    publish_newest_version,
+    read_end,
+    read_events,
+    rebuild_tables,
+    reopen_run,
+    write_json,
+)
+from fedcore.runs.event_log import EventLog
+from fedcore.runs.event_tail import EventTail
+from fedcore.runs.state import RunState
+from fedcore.runs.summary import end_event
+from fedcore.spec.loading import InvalidJobError, parse_job
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from fedcore.runs.summary import End
+    from fedcore.spec import FederatedJob, Site
+
+
+class HubJobRequest(Model):
+    """What the organizer has asked for."""
+
+    uid: str
+    submitted: float
+    """Seconds since 1970."""
+    job: dict[str, Any]
+    """The job as submitted. The sites' keys come from the hub's directory."""
+    project: OfferedProject | None = None
+    stopped: bool = False
+    continuations: int = 0
+    """How often the job was resumed after its end."""
+
+    def parse(self) -> FederatedJob:
+        """Return the job. Raise ValueError if it is invalid."""
+        try:
+            return parse_job(self.job, "job")
+        except InvalidJobError as error:
+            raise ValueError(str(error)) from None
+
+
+class SiteAnswer(Model):
+    """What a site has last said about a job. The text is untrusted, but has no control characters."""
+
+    state: SiteState
+    reason: str = ""
+    note: str = ""
+
+
+class HubJobStatus(BaseModel):
+    """What the hub knows about a job."""
+
+    phase: Literal["Queued", "Running", "Succeeded", "Failed"] = "Queued"
+    """A job counts as ended once all its files are written."""
+    continuations: int = 0
+    """The `HubJobRequest.continuations` that this status belongs to."""
+    answers: dict[str, SiteAnswer] = {}
+    yields: int = 0
+    """How often the job was stuck, and has made way for another."""
+    since: float = 0.0
+    """When it last made way, was resumed or ended, in seconds since 1970."""
+    participants: list[str] = []
+    """After the end: the sites that get the results."""
+    undelivered: list[str] = []
+    """After the end: the sites that still lack the final model."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the job has succeeded or failed."""
+        return self.phase in {"Succeeded", "Failed"}
+
+
+class HubJob:
+    """The folder of one job. Its methods raise ValueError with a message for the organizer, and OSError if a write fails."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.id = path, path.resolve().name
+        self.request_file, self._status_file = path / "request.json", path / "status.json"
+        self.project, self.archive = path / "project", path / "project.tar.gz"
+        self.site_results = path / "site-results.tar.gz"
+
+    @property
+    def hub(self) -> HubDirectory:
+        """The hub that has this job."""
+        return HubDirectory(self.path.resolve().parents[1])
+
+    def read_request(self) -> HubJobRequest:
+        """Return the request."""
+        try:
+            return HubJobRequest.model_validate_json(self.request_file.read_bytes())
+        except (FileNotFoundError, ValidationError):
+            raise ValueError(f"{self.request_file} is missing or damaged; restore it, or submit the job again") from None
+
+    def write_request(self, request: HubJobRequest) -> None:
+        """Replace the request."""
+        write_atomically(self.request_file, request.model_dump_json(by_alias=True, indent=2))
+
+    def read_status(self) -> HubJobStatus:
+        """Return the status. If there is none, the hub rebuilds it from the event log and the sites' reports."""
+        try:
+            return HubJobStatus.model_validate_json(self._status_file.read_bytes())
+        except (FileNotFoundError, ValidationError):
+            return HubJobStatus()
+
+    def current_status(self) -> HubJobStatus:
+        """Return the status, or that of a new job if the hub has not yet noticed that it was resumed."""
+        status = self.read_status()
+        return status if status.continuations == self.read_request().continuations else HubJobStatus()
+
+    def write_status(self, status: HubJobStatus) -> None:
+        """Replace the status."""
+        write_atomically(self._status_file, status.model_dump_json(indent=2))
+
+    def stop(self) -> None:
+        """Ask the hub to end the job."""
+        with self.hub.locked():
+            self.write_request(self.read_request().model_copy(update={"stopped": True}))
+
+    def resume(self, rounds: int | None = None) -> None:
+        """Queue a job that has ended again, to continue from its latest checkpoint until it has ``rounds`` rounds."""
+        with self.hub.locked():
+            request = self.read_request()
+            if not (request.stopped or self.current_status().has_ended):
+                raise ValueError(f"{self.id} has not ended; `fedcore why {self.id}` shows what it is waiting for")
+            job = copy.deepcopy(request.job)
+            job["spec"] |= {"rounds": rounds} if rounds else {}
+            request = request.model_copy(update={"job": job, "stopped": False, "continuations": request.continuations + 1})
+            try:
+                check_same_run(request.parse(), self.path)
+            except RunMismatchError as error:
+                problem = str(error).rpartition("; ")[0] or str(error)
+                advice = "pass a higher --rounds, or submit a new job" if "spec.rounds" in str(error) else "submit a new job"
+                raise ValueError(f"{problem}; {advice}") from None
+            self.write_request(request)
+
+    def reopen(self, continuations: int) -> None:
+        """Remove the end of the run. Raise `RunDirectoryLockedError` while a coordinator is using it."""
+        with self._locked():
+            reopen_run(self.path, continuations)
+
+    def conclude(self, name: str, end: End | None) -> RunState:
+        """Write the final files and the sites' results, and return the run's state. It is safe to repeat this after a crash.
+
+        ``end`` applies unless the run has ended by itself. Raise `RunDirectoryLockedError` while a coordinator is using the run.
+        """
+        from fedcore.federation.site_results import pack_results  # slow to import
+
+        with self._locked():
+            state = RunState.of(read_events(self.path / EVENTS))
+            if state.finished is None:
+                last = read_end(self.path) or (None if end is None else end_event(end, state.last))
+                assert last is not None
+                EventTail(self.path).append_after(last.to_line())
+                state.feed(last)
+            summary = read_summary(self.path) | {"job": name}
+            rebuild_tables(self.path)
+            publish_newest_version(self.path)
+            publish_best_version(self.path, summary)
+            write_json(self.path / SUMMARY, summary)
+            if state.started is not None:
+                write_atomically(self.site_results, pack_results(self.path))
+            if state.started is not None and can_draw():
+                try:
+                    write_report(self.path, summary)
+                except Exception as error:  # noqa: BLE001 - the job has ended all the same, and `fedcore report` can try again
+                    log_failure("report_failed", error, job=self.id)
+        return state
+
+    def record_delivery(self, name: str, site: Site) -> None:
+        """Add to the event log and the summary that a site has confirmed the final model. Errors are only logged."""
+        try:
+            with self._locked():
+                if site.name not in find_undelivered(self.path):  # the job has been resumed meanwhile
+                    return
+                with closing(EventLog(self.path)) as event_log:
+                    event_log.append(ModelDelivered(site=site.name, workers=[worker_name(index) for index in sorted(site.slots)]))
+                write_json(self.path / SUMMARY, read_summary(self.path) | {"job": name})
+        except (OSError, RunDirectoryLockedError) as error:
+            log_event("delivery_not_recorded", at="warning", job=self.id, site=site.name, error=str(error))
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        lock = lock_run_dir(self.path)
+        try:
+            yield
+        finally:
+            os.close(lock)
+
+
+def list_jobs(folder: Path) -> list[HubJob]:
+    """Return the jobs in `HubDirectory.jobs`, oldest first."""
+    return [job for job in map(HubJob, sorted(folder.glob("[0-9]*"))) if job.request_file.exists()]

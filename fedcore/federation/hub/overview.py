@@ -1,0 +1,84 @@
+"""Describe a hub's job for the organizer. The commands and the live page show the same text."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedcore._util.text import first_names
+from fedcore.federation.hub.scheduling import Readiness, Standing
+
+if TYPE_CHECKING:
+    from fedcore.federation.hub.directory import Federation, ServerState
+    from fedcore.federation.hub.jobs import HubJob, HubJobStatus
+    from fedcore.spec import Spec
+
+_NAMED = 8
+
+
+class SiteLine(NamedTuple):
+    """One site of a job."""
+
+    name: str
+    standing: str
+    note: str
+
+
+@dataclass(frozen=True, slots=True)
+class JobOverview:
+    """The state of a job in words."""
+
+    id: str
+    spec: Spec
+    status: HubJobStatus
+    waiting: str
+    """A sentence on what keeps the job from running, if anything does."""
+    sites: list[SiteLine]
+
+    @property
+    def notes(self) -> list[str]:
+        """The sites' notes, each with its sender."""
+        return [f"{site.name} says: {site.note}" for site in self.sites if site.note]
+
+    @property
+    def lines(self) -> list[str]:
+        """A line for each site and each note, and `waiting`."""
+        return [*(f"{site.name} {site.standing}" for site in self.sites), *self.notes, *filter(None, [self.waiting])]
+
+
+def read_overview(job: HubJob, federation: Federation, server: ServerState | None) -> JobOverview:
+    """Describe a job. ``server`` is None if the hub is not running. Raise ValueError if the job's request is damaged."""
+    request, status = job.read_request(), job.current_status()
+    readiness = Readiness.of(request.parse().spec, status, federation.keys, () if server is None else server.connected)
+    sites = []
+    for name, standing in readiness.sites.items():
+        answer, text = status.answers.get(name), str(standing)
+        if status.has_ended and standing is not Standing.REMOVED:
+            text = _describe_delivery(name, status)
+        elif answer is not None and answer.reason and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}:
+            text += f": {answer.reason}"
+        sites.append(SiteLine(f"{name} (validation)" if name in readiness.validators else name, text, answer.note if answer else ""))
+    if status.has_ended:
+        waiting = ""
+    elif server is None:
+        waiting = "The hub is not running; start it with `fedcore hub serve`"
+    else:
+        waiting = "The job is being stopped" if request.stopped else _describe_wait(readiness, status)
+    return JobOverview(job.id, readiness.spec, status, waiting, sites)
+
+
+def _describe_delivery(name: str, status: HubJobStatus) -> str:
+    if name not in status.participants:
+        return "did not take part"
+    if name in status.undelivered:
+        return "gets the model and the results when it returns"
+    return "has the results" if name in status.answers and status.answers[name].state == "done" else "has yet to fetch the results"
+
+
+def _describe_wait(readiness: Readiness, status: HubJobStatus) -> str:
+    if readiness.obstacle:
+        advice = "It will wait in case that changes; you can also stop it, and submit it with other --sites"
+        return f"The job cannot run without {first_names(readiness.out, _NAMED)}: {readiness.obstacle}. {advice}"
+    if not (readiness.can_continue if status.phase == "Running" or status.yields else readiness.can_start):
+        return f"Waiting for {first_names(readiness.pending, _NAMED)}"
+    return "" if status.phase == "Running" else "Approved; waiting for its turn"

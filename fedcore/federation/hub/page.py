@@ -1,0 +1,78 @@
+"""The hub's live page: its sites and jobs, with a link to each job's own live page or report. It is read-only, and for this machine."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from fedcore.coordinator.server.viewers import is_local
+from fedcore.federation.hub.overview import read_overview
+from fedcore.federation.hub.proxy import forward
+from fedcore.http_server.connection import connection_of
+from fedcore.protocol.run_files import REPORT
+
+if TYPE_CHECKING:
+    from aiohttp import ClientSession
+    from aiohttp.typedefs import Handler
+
+    from fedcore.federation.hub.directory import ServerState
+    from fedcore.federation.hub.jobs import HubJob
+    from fedcore.federation.hub.runner import HubRunner
+
+_SHOWN_JOBS = 50
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; frame-ancestors 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+
+
+class HubPage:
+    """Serves the organizer's browser."""
+
+    def __init__(self, runner: HubRunner, session: ClientSession) -> None:
+        self._runner, self._session = runner, session
+        environment = Environment(
+            loader=PackageLoader("fedcore.federation.hub"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
+        )
+        self._template = environment.get_template("page.html.j2")
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes, which `only_local` has to guard."""
+        return [web.get("/", self._overview), web.get("/jobs/{job}/{rest:(?:news)?}", self._job)]
+
+    async def _overview(self, _request: web.Request) -> web.Response:
+        jobs = sorted(
+            self._runner.jobs.values(), key=lambda job: (job.status.phase != "Running", job.status.has_ended, -job.request.submitted)
+        )
+        text = await asyncio.to_thread(self._render, [job.folder for job in jobs], self._runner.state)
+        return web.Response(text=text, content_type="text/html", headers=_HEADERS | {"Refresh": "5"})
+
+    def _render(self, jobs: list[HubJob], server: ServerState) -> str:
+        federation, shown = self._runner.federation, []
+        for job in jobs[:_SHOWN_JOBS]:
+            with suppress(ValueError):  # the runner logs it
+                shown.append((read_overview(job, federation, server), (job.path / REPORT).exists()))
+        return self._template.render(federation=federation, connected=server.connected, jobs=shown, more=len(jobs) - len(shown))
+
+    async def _job(self, request: web.Request) -> web.StreamResponse:
+        job, rest = self._runner.jobs.get(request.match_info["job"]), request.match_info["rest"]
+        if job is None:
+            raise web.HTTPNotFound
+        if job.status.has_ended and not rest:
+            return web.FileResponse(job.folder.path / REPORT, headers=_HEADERS)
+        listening = job.process and job.process.listening
+        return await forward(self._session, request, f"{listening.metrics}/{rest}" if listening else None)
+
+
+@web.middleware
+async def only_local(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse requests from other machines."""
+    if not is_local(request):
+        raise web.HTTPForbidden(text="Open this page on the hub's machine, or through an SSH tunnel, as http://127.0.0.1:PORT/.\n")
+    connection_of(request).authenticate()
+    return await handler(request)

@@ -1,0 +1,114 @@
+"""Decide whether a job can run, and say what it is waiting for. There is no I/O and no clock here."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Self
+
+from fedcore._util.text import count
+from fedcore.protocol.groups import FEW_SITES
+from fedcore.spec.main_metric import TEST_PREFIX
+from fedcore.spec.quorum import required
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from fedcore.federation.hub.jobs import HubJobStatus
+    from fedcore.spec import Spec
+
+
+class Standing(StrEnum):
+    """Where a site stands on a job. The values follow the site's name in a sentence."""
+
+    READY = "is ready"
+    WAITING = "has yet to approve"
+    UNREACHED = "has yet to approve, and is not connected"
+    AWAY = "has approved, but is not connected"
+    PAUSED = "has paused the job"
+    DECLINED = "has declined"
+    REFUSED = "refuses the job"
+    REMOVED = "was removed from the federation"
+
+
+_OUT = (Standing.DECLINED, Standing.REFUSED, Standing.REMOVED)
+_IF_AWAY = {"ready": Standing.AWAY, "paused": Standing.AWAY, "declined": Standing.DECLINED, "refused": Standing.REFUSED}
+_IF_CONNECTED = _IF_AWAY | {"ready": Standing.READY, "paused": Standing.PAUSED}
+
+
+@dataclass(frozen=True, slots=True)
+class Readiness:
+    """Where all sites stand on a job that has not ended."""
+
+    spec: Spec
+    sites: dict[str, Standing]
+
+    @classmethod
+    def of(cls, spec: Spec, status: HubJobStatus, members: Collection[str], connected: Collection[str]) -> Self:
+        """Return the readiness of a job, given the sites of the federation and those that are connected."""
+
+        def find_standing(name: str) -> Standing:
+            state = status.answers[name].state if name in status.answers else ""
+            if name not in members:
+                return Standing.REMOVED
+            return _IF_CONNECTED.get(state, Standing.WAITING) if name in connected else _IF_AWAY.get(state, Standing.UNREACHED)
+
+        return cls(spec, {site.name: find_standing(site.name) for site in spec.workers.sites})
+
+    def having(self, *standings: Standing) -> list[str]:
+        """Return the sites with one of these standings."""
+        return [name for name, standing in self.sites.items() if standing in standings]
+
+    @property
+    def out(self) -> list[str]:
+        """The sites that do not take part, unless something changes."""
+        return self.having(*_OUT)
+
+    @property
+    def pending(self) -> list[str]:
+        """The sites that are neither ready nor out."""
+        return [name for name, standing in self.sites.items() if standing not in {Standing.READY, *_OUT}]
+
+    @property
+    def validators(self) -> set[str]:
+        """The validation sites."""
+        return {site.name for site in self.spec.workers.sites if min(site.slots) >= self.spec.workers.trainers}
+
+    @property
+    def obstacle(self) -> str:
+        """Why the job cannot run without the sites that are out; empty if it can."""
+        return self._find_shortage(self.sites.keys() - self.out)
+
+    @property
+    def skipped(self) -> set[str]:
+        """The validation sites that the coordinator must not wait for."""
+        return set() if self.obstacle else self.validators.intersection(self.out)
+
+    @property
+    def can_start(self) -> bool:
+        """Whether every site has answered, and enough of them are ready."""
+        return not self.pending and not self.obstacle
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether the sites that are ready can complete a round."""
+        return self.are_enough(self.having(Standing.READY))
+
+    def are_enough(self, present: Collection[str]) -> bool:
+        """Return whether these sites can complete a round."""
+        return not self._find_shortage(present) and (self.validators - self.skipped).issubset(present)
+
+    def _find_shortage(self, present: Collection[str]) -> str:
+        spec, trainers = self.spec, self.sites.keys() - self.validators
+        slots = {index for site in spec.workers.sites if site.name in present for index in site.slots if index < spec.workers.trainers}
+        if spec.masking is not None and len(trainers) <= FEW_SITES and not trainers.issubset(present):
+            return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
+        if len(slots) < (needed := required(spec.quorum, spec.workers.trainers)):
+            return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
+        if spec.masking is not None and spec.masking.per_round is None and not all(group.members(slots) for group in spec.groups(1)):
+            return "too few organizations are left for secure aggregation"
+        if spec.only_evaluates and not present:
+            return "no site is left to evaluate the model"
+        if self.validators and self.validators.isdisjoint(present) and (spec.evaluation.metric or "").startswith(TEST_PREFIX):
+            return f"{spec.evaluation.metric} needs a validation site"
+        return ""

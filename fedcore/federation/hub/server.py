@@ -1,0 +1,112 @@
+"""``fedcore hub serve``: open the ports, and drive the runner until a signal arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from aiohttp import ClientError, ClientTimeout
+
+from fedcore._util.process.addresses import ALL_INTERFACES, host_port
+from fedcore._util.process.log import log_event
+from fedcore._util.process.options import is_loopback
+from fedcore._util.process.ports import LOOPBACK, METRICS_PORT, PortInUseError, reserve
+from fedcore.coordinator.errors import ServerCertificateError
+from fedcore.coordinator.server.tls import ServerCertificate
+from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.hub.page import HubPage, only_local
+from fedcore.federation.hub.proxy import open_session
+from fedcore.federation.hub.runner import HubRunner
+from fedcore.federation.hub.site_api import SitePort
+from fedcore.http_server.limits import raise_file_limit
+from fedcore.http_server.server import HttpServer
+from fedcore.protocol.progress import Progress
+from fedcore.runs.directory import RunDirectoryLockedError, lock_run_dir, name_process
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from aiohttp import ClientSession
+
+_STEP_SECONDS = 0.25
+_PROGRESS_SECONDS = 5.0
+
+
+def serve(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> None:
+    """Serve the hub in a directory until SIGINT or SIGTERM. Arguments and errors are those of `open_hub`."""
+
+    async def run() -> None:
+        stopped = asyncio.Event()
+        for number in signal.SIGINT, signal.SIGTERM:
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+        async with open_hub(path, host, port, page_port) as runner:
+            print(f"hub: {runner.federation.address}\nlive page: {runner.page}", flush=True)
+            while not stopped.is_set():
+                runner.step()
+                await asyncio.sleep(_STEP_SECONDS)
+        log_event("hub_stopped", message="its jobs continue when it is started again")
+
+    raise_file_limit()
+    asyncio.run(run())
+
+
+@asynccontextmanager
+async def open_hub(path: Path, host: str | None = None, port: int | None = None, page_port: int | None = None) -> AsyncIterator[HubRunner]:
+    """Lock a hub's directory, and listen for sites and browsers. The caller has to call `HubRunner.step` regularly.
+
+    ``port`` defaults to that of the hub's address, and ``host`` to all interfaces unless that address is on loopback.
+
+    Raises
+    ------
+    ValueError
+        The directory or a port cannot be used.
+    """
+    directory = HubDirectory(path)
+    address = urlsplit(directory.read().address)
+    if host is None and is_loopback(name := address.hostname or ""):
+        host = LOOPBACK if name == "localhost" else name
+    async with AsyncExitStack() as stack:
+        try:
+            stack.callback(os.close, lock_run_dir(directory.path))
+            tls = ServerCertificate(directory.certificate, directory.tls_key).context
+            page = reserve(page_port, METRICS_PORT)
+        except RunDirectoryLockedError:
+            raise ValueError(f"the hub in {path} is already running") from None
+        except (ServerCertificateError, PortInUseError) as error:
+            raise ValueError(str(error)) from None
+        stack.callback(page.release)
+        runner = HubRunner(directory)
+        stack.callback(runner.close)
+        runner.page = f"http://{LOOPBACK}:{page.port}/"
+        runner.step()  # first, because a site takes a job that is not offered as withdrawn
+        session = await stack.enter_async_context(open_session())
+        site_routes = SitePort(runner, session).routes()
+        await _start(stack, HttpServer(host or ALL_INTERFACES, port or address.port or 443, site_routes, tls=tls))
+        await _start(stack, HttpServer(LOOPBACK, page.port, HubPage(runner, session).routes(), middlewares=[only_local]))
+        stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)
+        name_process(directory.path)
+        yield runner
+
+
+async def _start(stack: AsyncExitStack, server: HttpServer) -> None:
+    stack.push_async_callback(server.close)
+    try:
+        await server.start()
+    except OSError as error:
+        advice = "free that port, or pass the --host and --port to which the hub's address is forwarded"
+        raise ValueError(f"cannot listen on {host_port(server.host, server.port)}: {error.strerror or error}; {advice}") from None
+
+
+async def _read_progress(runner: HubRunner, session: ClientSession) -> None:
+    while True:
+        await asyncio.sleep(_PROGRESS_SECONDS)
+        for job in list(runner.jobs.values()):
+            if job.is_open and job.process is not None and (listening := job.process.listening) is not None:
+                with suppress(ClientError, OSError, ValueError):
+                    async with session.get(f"{listening.metrics}/progress", timeout=ClientTimeout(4 * _PROGRESS_SECONDS)) as response:
+                        runner.take_progress(job, Progress.model_validate_json(await response.read()))

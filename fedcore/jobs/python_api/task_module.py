@@ -1,0 +1,192 @@
+"""Write a task that a notebook or script defines as a module, for workers to import.
+
+The module contains the source of the function and everything it uses, so errors point to readable lines and the same file works in a
+container image. Values without a short literal, such as an array of images, are pickled next to it.
+
+The source may bind a name several times, for example in both branches of an ``if``. The object that the caller holds decides which
+statement is written.
+"""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import io
+import pickle
+import symtable
+import sys
+from pathlib import Path
+from pkgutil import resolve_name
+from types import FunctionType, ModuleType
+from typing import TYPE_CHECKING, Any
+
+from fedcore.jobs.python_api.definitions import Definitions
+from fedcore.jobs.python_api.errors import TaskSourceError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+MODULE, STRATEGY_MODULE = "notebook_task", "notebook_strategy"
+_HEAD = '"""Written by fedcore.run from a notebook or script."""\n'
+_MAIN = "__main__"
+_COMPREHENSIONS = {"listcomp", "setcomp", "dictcomp", "genexpr"}
+_SHORT = 20
+"""Maximum length of a list that is written out."""
+
+
+def task_module(task: Callable[..., object], written_to: str = MODULE) -> tuple[str, dict[str, bytes]]:
+    """Return the entrypoint of a task or strategy, and the files that its module consists of; none if it is in a module already.
+
+    Raises
+    ------
+    TaskSourceError
+        The source of something that it uses is unknown, or a value cannot be pickled.
+    """
+    module, name = getattr(task, "__module__", _MAIN), getattr(task, "__qualname__", "")
+    if module != _MAIN and all(map(str.isidentifier, name.split("."))):
+        return f"{module}:{name}", {}
+    source = _Source(vars(sys.modules[_MAIN]), written_to)
+    name = source.add_task(task)
+    return f"{written_to}:{name}", source.files
+
+
+class _Source:
+    """Collects what a task uses, in an order in which it can be executed."""
+
+    def __init__(self, namespace: dict[str, Any], module: str) -> None:
+        self._module = module
+        self.files: dict[str, bytes] = {}
+        self._namespace = namespace
+        cells = namespace.get("In") or [Path(namespace["__file__"]).read_text("utf-8")] if {"In", "__file__"} & namespace.keys() else []
+        self._definitions = Definitions(cells, namespace)
+        self._imports: dict[str, None] = {}
+        self._parts: list[str] = []
+        self._added: set[str] = set()
+        self._later: list[str] = []
+
+    def add_task(self, task: Callable[..., object]) -> str:
+        """Complete the files, and return the name of the task in the module."""
+        name = getattr(task, "__name__", "")
+        if self._namespace.get(name) is task:
+            self._add(name)
+        else:
+            name = "entrypoint"
+            self._add_value(name, task)
+        while self._later:
+            self._add(self._later.pop(0))
+        text = "\n\n".join(["\n".join([_HEAD + self._definitions.future, *self._imports]), *self._parts])
+        self.files[f"{self._module}.py"] = f"{text}\n".encode()
+        return name
+
+    def _add(self, name: str) -> None:
+        if name in self._added or name not in self._namespace:
+            return
+        self._added.add(name)
+        text = self._definitions.source(name, self._namespace[name])
+        if text is None:
+            self._add_value(name, self._namespace[name])
+        elif text.startswith(("import ", "from ")):
+            self._imports[text] = None
+        else:
+            for used, at_once in _names(symtable.symtable(self._definitions.future + text, MODULE, "exec"), at_once=True):
+                if at_once:
+                    self._add(used)
+                else:
+                    self._later.append(used)
+            self._parts.append(text)
+
+    def _add_value(self, name: str, value: Any) -> None:
+        if _is_short(value):
+            self._parts.append(f"{name} = {value!r}")
+            return
+        if isinstance(value, ModuleType) and value.__name__ != _MAIN:
+            self._imports[f"import {value.__name__} as {name}"] = None
+            return
+        file = io.BytesIO()
+        try:
+            _Pickler(file, self._add_definition, self._module).dump(value)
+        except TaskSourceError:
+            raise
+        except Exception as error:
+            kind = type(value).__name__
+            message = f'the workers cannot be given "{name}" ({kind}), because they are separate processes: {error}; create it in the task'
+            raise TaskSourceError(message) from error
+        pickled = f"{name if self._module == MODULE else f'{self._module}-{name}'}-{_checksum(value, self._add_definition)}.pickle"
+        self.files[pickled] = file.getvalue()
+        self._imports |= {"import pathlib": None, "import pickle": None}
+        self._parts.append(f'{name} = pickle.loads(pathlib.Path(__file__).with_name("{pickled}").read_bytes())')
+
+    def _add_definition(self, value: type | FunctionType) -> None:
+        """Add the function or class that a value refers to."""
+        name = value.__qualname__
+        root = name.partition(".")[0]
+        held = self._namespace.get(root)
+        text = None if "<" in name else self._definitions.source(root, held)
+        if text is None:
+            hint = "write it with def or class in a cell without %%magic, outside of other functions, or import it from a module"
+            raise TaskSourceError(f"the workers cannot be given {name}, because its source is unknown; {hint}")
+        if name == root and value is not held and self._definitions.source(root, value) != text:
+            raise TaskSourceError(f"the workers cannot be given an earlier definition of {name}; create the values that use it again")
+        self._add(root)
+
+
+def _names(table: symtable.SymbolTable, *, at_once: bool) -> Iterator[tuple[str, bool]]:
+    """Yield the global names that a piece of source uses, and whether it needs them to be defined, not only when it is called."""
+    at_once = at_once and (table.get_type() != "function" or table.get_name() in _COMPREHENSIONS)
+    for symbol in table.get_symbols():
+        if symbol.is_global():
+            yield symbol.get_name(), at_once
+    for child in table.get_children():
+        yield from _names(child, at_once=at_once)
+
+
+def _is_short(value: Any) -> bool:
+    if isinstance(value, list | tuple | dict) and len(value) > _SHORT:
+        return False
+    if type(value) not in _LITERALS:
+        return False
+    try:
+        literal = ast.parse(repr(value), mode="eval")
+        ordered = not any(isinstance(node, ast.Set) for node in ast.walk(literal))  # the text must be the same in every process
+        return ordered and bool(ast.literal_eval(literal) == value)
+    except (ValueError, SyntaxError):
+        return False
+
+
+_LITERALS = {int, float, bool, str, type(None), list, tuple, dict}
+
+
+class _Pickler(pickle.Pickler):
+    """Refers to functions and classes of the notebook by their names in the module."""
+
+    def __init__(self, file: io.BytesIO, add_definition: Callable[[type | FunctionType], None], module: str = MODULE) -> None:
+        super().__init__(file)
+        self._module = module
+        self._add_definition = add_definition
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type | FunctionType) and value.__module__ == _MAIN:
+            self._add_definition(value)
+            return resolve_name, (f"{self._module}:{value.__qualname__}",)
+        return NotImplemented
+
+
+class _StablePickler(_Pickler):
+    """Writes the same bytes for a value in every process. Pickle itself includes the order of sets and the addresses of tensors."""
+
+    def persistent_id(self, value: Any) -> Any:
+        if type(value) in {set, frozenset}:
+            return sorted(_checksum(item, self._add_definition) for item in value)
+        torch = sys.modules.get("torch")
+        if torch is not None and isinstance(value, torch.Tensor):
+            dense = value.detach().cpu().to_dense()
+            data = (dense.dequantize() if dense.is_quantized else dense).contiguous().flatten().view(torch.uint8).numpy()
+            return f"{value.dtype} {list(value.shape)} {hashlib.sha256(data).hexdigest()}"
+        return None
+
+
+def _checksum(value: Any, add_definition: Callable[[type | FunctionType], None]) -> str:
+    """Return a checksum of a value. It is part of the file's name, so that the module's source changes with the value."""
+    file = io.BytesIO()
+    _StablePickler(file, add_definition).dump(value)
+    return hashlib.sha256(file.getbuffer()).hexdigest()[:12]

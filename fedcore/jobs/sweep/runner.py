@@ -1,0 +1,180 @@
+"""Run the trials of a sweep one after another, each in an ordinary run directory.
+
+The run directories are the sweep's only state. A run is kept or resumed only if its job and inputs equal those of its trial.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import ExitStack, closing
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.files.lock import lock_file
+from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, reserve
+from fedcore._util.text import count, first_names
+from fedcore.jobs.local.resume import save_command
+from fedcore.jobs.local.runner import Plan, run_job
+from fedcore.jobs.sweep.errors import SweepError
+from fedcore.jobs.sweep.inputs import read_inputs
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import EVENTS, JOB
+from fedcore.runs.directory import RunDirectoryError, open_run_directory, read_end, write_json
+from fedcore.spec.loading import InvalidJobError, load_job
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from fedcore._util.process.launcher import Launcher
+    from fedcore.jobs.local.runner import View
+    from fedcore.jobs.sweep.grid import Trial
+    from fedcore.spec import FederatedJob
+
+RUNS = "runs"
+INPUTS = "inputs.json"
+"""File in a run directory with the result of `read_inputs`."""
+_LOCK = "sweep.lock"
+_MAX_LISTED = 10
+
+
+class Sweep:
+    """A locked sweep directory whose runs match the trials. Call `close` to release it.
+
+    Parameters
+    ----------
+    path : Path
+        The sweep directory. It is created if necessary.
+    trials : sequence of Trial
+        Runs of other trials in the directory are ignored.
+    job_dir : Path
+        Directory of the job file.
+
+    Raises
+    ------
+    SweepError
+        The directory is in use, contains something else, or has a run with a different job or different inputs.
+    """
+
+    def __init__(self, path: Path, trials: Sequence[Trial], job_dir: Path) -> None:
+        self.path = path
+        self.trials = trials
+        self._job_dir = job_dir
+        jobs = {trial.setting: trial.job for trial in trials}
+        self._inputs = {setting: self._read_inputs(job) for setting, job in jobs.items()}
+        self._lock = _lock(path)
+        stale = [f"{self.run_dir(trial)}: differs in {first_names(names, 5)}" for trial in trials if (names := self._differences(trial))]
+        if stale:
+            self.close()
+            advice = "undo the change, choose another --sweep-dir, or delete those runs to repeat them"
+            raise SweepError(f"{path} has {count(len(stale), 'run')} of a different job or task; {advice}", *stale[:_MAX_LISTED])
+
+    def close(self) -> None:
+        """Release the directory."""
+        os.close(self._lock)
+
+    def run_dir(self, trial: Trial) -> Path:
+        """Return the run directory of a trial."""
+        return self.path / RUNS / trial.name
+
+    def unfinished(self) -> list[Trial]:
+        """Return the trials that have not ended, or whose strategy has failed and may have been corrected."""
+        ends = ((trial, read_end(self.run_dir(trial))) for trial in self.trials)
+        return [trial for trial, end in ends if end is None or end.reason == EndReason.STRATEGY_FAILED]
+
+    def run(
+        self, trial: Trial, launcher: Launcher, show: Callable[[Plan], AbstractContextManager[View]], arguments: Sequence[str]
+    ) -> dict[str, Any]:
+        """Start or resume a trial, and return the summary of its run, which has succeeded or failed.
+
+        ``show`` returns the view of the run, and ``arguments`` are those with which ``fedcore run`` would start it.
+
+        Raises
+        ------
+        KeyboardInterrupt
+            The user has asked to stop. The run may have ended nevertheless.
+        SweepError
+            The inputs have changed since the sweep started, or the run directory cannot be used.
+        """
+        inputs = self._inputs[trial.setting]
+        if changed := list(_changed(inputs, self._read_inputs(trial.job))):
+            raise SweepError(f"{first_names(changed, 5)} changed during the sweep; undo the change, and resume the sweep")
+        job, stop_requests = self._job_to_run(trial), []
+        with ExitStack() as stack:
+            try:
+                directory = stack.enter_context(closing(open_run_directory(job, self.run_dir(trial), self.path)))
+                write_json(directory.path / INPUTS, inputs)
+            except (RunDirectoryError, OSError) as error:
+                raise SweepError(str(error)) from None
+            save_command(directory.path, arguments, self._job_dir)
+            rpc, metrics = reserve(None, RPC_PORT), reserve(None, METRICS_PORT)
+            stack.callback(rpc.release)
+            stack.callback(metrics.release)
+            plan = Plan(job, self._job_dir, directory, rpc.port, metrics.port)
+            summary = run_job(plan, stack.enter_context(show(plan)), launcher, on_stop=lambda: stop_requests.append(True))
+        if stop_requests or summary["phase"] == Phase.INTERRUPTED:
+            raise KeyboardInterrupt
+        return summary
+
+    def _read_inputs(self, job: FederatedJob) -> dict[str, str]:
+        try:
+            return read_inputs(job, self._job_dir)
+        except OSError as error:
+            raise SweepError(f"{error.filename} cannot be read: {error.strerror or error}") from None
+        except ValueError as error:
+            raise SweepError(str(error)) from None
+
+    def _differences(self, trial: Trial) -> list[str]:
+        """Return the fields and inputs in which an existing run differs from its trial."""
+        run_dir = self.run_dir(trial)
+        has_started = (run_dir / EVENTS).exists()
+        if not has_started and not (run_dir / JOB).exists():
+            return []
+        try:
+            names = list(_changed(_fields(load_job(run_dir / JOB)), _fields(trial.job)))
+        except InvalidJobError:
+            return [f"{JOB}, which cannot be read"]
+        try:
+            inputs = dict(json.loads((run_dir / INPUTS).read_text("utf-8"))) if has_started else self._inputs[trial.setting]
+        except (OSError, TypeError, ValueError):
+            return [f"{INPUTS}, which cannot be read"]
+        return [*names, *_changed(inputs, self._inputs[trial.setting])]
+
+    def _job_to_run(self, trial: Trial) -> FederatedJob:
+        """Return the trial's job. A simulation is resumed with its original number of processes, even if the number of cores differs."""
+        job, before = trial.job, self.run_dir(trial) / JOB
+        if job.spec.simulation is None or not before.exists():
+            return job
+        return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": load_job(before).spec.workers})})
+
+
+def _lock(path: Path) -> int:
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        if any(path.iterdir()) and not (path / _LOCK).exists():
+            raise SweepError(f"{path} is not empty and is not a sweep directory; choose another --sweep-dir")
+        descriptor = lock_file(path / _LOCK)
+    except OSError as error:
+        raise SweepError(f"{path} cannot be a sweep directory: {error.strerror or error}") from None
+    if descriptor is None:
+        raise SweepError(f"{path} is locked: another sweep is using it")
+    return descriptor
+
+
+def _fields(job: FederatedJob) -> dict[str, Any]:
+    """Return the job's name and spec, without the number of processes of a simulation, which affects at most the rounding of batches."""
+    spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+    if job.spec.simulation is not None:
+        del spec["workers"]["replicas"]
+    return {"metadata.name": job.metadata.name, "spec": spec}
+
+
+def _changed(before: Mapping[str, Any], after: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the paths at which two nested mappings differ."""
+    for key in sorted({*before, *after}):
+        old, new = before.get(key), after.get(key)
+        if isinstance(old, dict) and isinstance(new, dict):
+            yield from _changed(old, new, f"{prefix}{key}.")
+        elif old != new:
+            yield f"{prefix}{key}"

@@ -1,1 +1,0 @@
-"""Built-in strategies and their tasks: statistical models and trees that equal those of the pooled data."""

@@ -1,5 +1,0 @@
-"""A neural network on tables, whose weights include its preprocessing. See docs/reference/analyses.md."""
-
-from fedcore.models.network.task import TableNetwork
-
-__all__ = ["TableNetwork"]

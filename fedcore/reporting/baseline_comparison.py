@@ -1,0 +1,72 @@
+"""A site's own report: the global model beside the one that the site trained alone. It does not depend on what the site reveals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from pydantic import BaseModel
+
+from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_event
+from fedcore.protocol.events import SiteEvaluated
+from fedcore.protocol.messages import ModelScore  # noqa: TC001 - pydantic reads the annotations
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.reporting.html_page import Table
+
+COMPARISON = "comparison.json"
+"""File in a worker's state directory. The page beside it has the suffix .html."""
+
+
+class SiteComparison(BaseModel):
+    """The content of `COMPARISON`."""
+
+    site: str
+    rounds: int
+    metric: str | None
+    mode: str | None
+    scores: list[ModelScore]
+    problem: str
+    """Why the site's own model is missing, if it is."""
+
+    def tables(self) -> list[Table]:
+        """Return the comparison of each metric."""
+        from fedcore.reporting.results_by_site import comparison_tables  # slow to import, and needed only once
+
+        events = [
+            SiteEvaluated(
+                version=self.rounds,
+                site=self.site,
+                trained_on=self.site if score.model == "alone" else None,
+                **score.model_dump(include={"model", "samples", "metrics", "intervals", "differences"}),
+            )
+            for score in self.scores
+        ]
+        return comparison_tables(events, self.metric, self.mode)
+
+    @property
+    def notes(self) -> list[str]:
+        """What a reader has to know besides the tables."""
+        missing = [f"Training alone failed: {self.problem}"] if self.problem else []
+        return missing + ([] if self.scores else ["This site has no validation data."])
+
+    def write(self, state_dir: Path) -> None:
+        """Write the file and the page. An error is only logged, because the job's result does not depend on it."""
+        from fedcore.reporting.html_page import Page, render
+
+        path = state_dir / COMPARISON
+        try:
+            write_atomically(path, self.model_dump_json(indent=1), mode=0o600)
+            page = Page(
+                f"{self.site}: did taking part pay off?",
+                f"Did {self.site} benefit from federated training?",
+                notes=self.notes,
+                lead=self.tables(),
+            )
+            write_atomically(path := path.with_suffix(".html"), render(page), mode=0o600)
+        except OSError as error:
+            log_event("comparison_not_written", at="warning", error=str(error))
+        else:
+            log_event("compared", report=str(path))

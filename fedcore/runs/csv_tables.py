@@ -1,0 +1,320 @@
+"""Build the rows of rounds.csv and updates.csv from events, deterministically, so that a resumed run and ``fedcore report`` agree.
+
+A row of rounds.csv is complete when the *next* round ends or the job ends, because the new global model is evaluated one round later. A row
+of updates.csv is complete at once. Both tables have fixed columns, followed by a column for each further metric that has appeared so far.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from statistics import median
+from typing import TYPE_CHECKING, Any, Literal
+
+from fedcore.protocol.events import (
+    CheckpointWritten,
+    ClockJumped,
+    Event,
+    RoundClosed,
+    RoundDeadlineMissed,
+    RoundOpened,
+    RunContinued,
+    RunFinished,
+    SpecChanged,
+    TaskSent,
+    UpdateReceived,
+    VersionEvaluated,
+    WorkerLost,
+)
+from fedcore.protocol.reasons import Outcome, Result
+from fedcore.runs.state import Traffic
+from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+ROUND_COLUMNS = (
+    *("round", "resume", "outcome", "opened_at", "duration_s", "overhead_s", "participants", "required", "accepted", "late", "duplicate"),
+    *("rejected", "stragglers", "lost", "deadlines_missed", "quorum_wait_s", "round_trip_p50_s", "round_trip_p95_s", "round_trip_max_s"),
+    *("slowest_worker", "aggregation_s", "checkpoint_s", "samples", "epochs_min", "epochs_median", "epochs_max", "bytes_sent"),
+    *("bytes_received", "train_loss", "accuracy", "loss", "epsilon"),
+)
+UPDATE_COLUMNS = (
+    *("time", "resume", "round", "worker", "attempt", "result", "reason", "round_trip_s", "train_s", "epochs", "samples", "bytes"),
+    *("staleness_rounds", "base_version", "train_loss", "eval_accuracy", "eval_loss", "epsilon"),
+)
+_COUNTED = {Result.STALE: "late", Result.DUPLICATE: "duplicate", Result.REJECTED: "rejected"}
+_EVAL_PREFIX = "eval_"
+_MAX_METRIC_COLUMNS = 100
+_MAX_NAME_CHARS = 128
+
+
+@dataclass(frozen=True, slots=True)
+class TableRow:
+    """A row of one of the two tables, with its columns in order. Unknown values are None."""
+
+    table: Literal["rounds", "updates"]
+    values: dict[str, Any]
+
+
+class _MetricColumns:
+    """Assigns a column to each metric of a table, in the order of their appearance.
+
+    Workers choose the names, so their number and length are limited, and no name can replace another column or start a formula in a
+    spreadsheet. Metrics without a column are still in events.jsonl.
+
+    Parameters
+    ----------
+    fixed : sequence of str
+        The columns that the table always has.
+    prefix : str
+        Prefix of the columns of evaluation metrics.
+    """
+
+    def __init__(self, fixed: Sequence[str], prefix: str) -> None:
+        self._prefix = prefix
+        self._taken = set(fixed)
+        self._limit = len(fixed) + _MAX_METRIC_COLUMNS
+        self._columns = {(False, name): prefix + name for name in ("accuracy", "loss")}
+        """By whether the metric is from training, and its name."""
+
+    def add(self, names: Iterable[str], *, training: bool = False, main: str | None = None) -> None:
+        """Add columns for new names. The main metric gets one even if the table is full."""
+        for name in main_first([name for name in names if (training, name) not in self._columns], main):
+            if not (0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()) or (len(self._taken) >= self._limit and name != main):
+                continue
+            is_plain = name[0].isalnum() and name not in self._taken and not name.startswith((TRAIN_PREFIX, _EVAL_PREFIX))
+            column = (TRAIN_PREFIX if training else self._prefix if is_plain else _EVAL_PREFIX) + name
+            while column in self._taken:
+                column += "_"
+            self._taken.add(column)
+            self._columns[training, name] = column
+
+    def values(self, evaluated: Mapping[str, float], trained: Mapping[str, float] | None) -> dict[str, float | None]:
+        """Return the value of each column."""
+        return {column: ((trained or {}) if training else evaluated).get(name) for (training, name), column in self._columns.items()}
+
+
+@dataclass(slots=True)
+class _Round:
+    """Data of a round so far."""
+
+    number: int
+    opened_at: datetime
+    """Time of the last opening. A restarted coordinator opens the round again."""
+    resume: int = 0
+    participants: int | None = None
+    required: int | None = None
+    accepted: int = 0
+    round_trips: list[tuple[float, str]] = field(default_factory=list)
+    longest_train_s: float | None = None
+    epochs: dict[str, float] = field(default_factory=dict)
+    outcome: Outcome | None = None
+    duration_s: float | None = None
+    closed: RoundClosed | None = None
+    next_opened_at: datetime | None = None
+    skipped_s: float = 0.0
+    """Seconds since the last opening in which the run had ended, or that the clock has skipped."""
+    counts: dict[str, int] = field(default_factory=lambda: dict.fromkeys(("late", "duplicate", "rejected", "lost", "deadlines_missed"), 0))
+    bytes_sent: int | None = None
+    bytes_received: int | None = None
+    checkpoint: CheckpointWritten | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict)
+
+    def reopen(self, event: RoundOpened) -> None:
+        """Reset the updates, which are collected again, and keep the counts."""
+        self.resume, self.opened_at, self.skipped_s, self.outcome, self.closed = event.resume, event.time, 0.0, None, None
+        self.participants, self.required = event.participants, event.required
+        self.accepted, self.round_trips, self.longest_train_s, self.epochs = 0, [], None, {}
+
+    def add_bytes(self, sent: int | None, received: int | None) -> None:
+        """Add transferred bytes. The totals are None until they are known."""
+        if sent is not None:
+            self.bytes_sent = (self.bytes_sent or 0) + sent
+        if received is not None:
+            self.bytes_received = (self.bytes_received or 0) + received
+
+    def row(self, columns: _MetricColumns) -> TableRow:
+        """Return the row of rounds.csv, with None for unknown values."""
+        closed, checkpoint = self.closed, self.checkpoint
+        overhead = None
+        if self.next_opened_at is not None and self.longest_train_s is not None:
+            overhead = round((self.next_opened_at - self.opened_at).total_seconds() - self.skipped_s - self.longest_train_s, 6)
+        trips = sorted(seconds for seconds, _ in self.round_trips)
+        epochs = sorted(self.epochs.values())
+        values = {
+            "round": self.number,
+            "resume": self.resume,
+            "outcome": self.outcome,
+            "opened_at": self.opened_at,
+            "duration_s": self.duration_s,
+            "overhead_s": overhead,
+            "participants": self.participants if closed is None or closed.participants is None else closed.participants,
+            "required": self.required if closed is None else closed.required,
+            "accepted": self.accepted if closed is None else closed.accepted,
+            "late": self.counts["late"],
+            "duplicate": self.counts["duplicate"],
+            "rejected": self.counts["rejected"],
+            "stragglers": None if closed is None else closed.stragglers,
+            "lost": self.counts["lost"],
+            "deadlines_missed": self.counts["deadlines_missed"],
+            "quorum_wait_s": None if closed is None else closed.quorum_wait_s,
+            "round_trip_p50_s": quantile(trips, 0.5),
+            "round_trip_p95_s": quantile(trips, 0.95),
+            "round_trip_max_s": trips[-1] if trips else None,
+            "slowest_worker": max(self.round_trips)[1] if trips else None,
+            "aggregation_s": None if checkpoint is None else checkpoint.aggregation_s,
+            "checkpoint_s": None if checkpoint is None else checkpoint.duration_s,
+            "samples": None if closed is None else closed.samples,
+            "epochs_min": epochs[0] if epochs else None,
+            "epochs_median": median(epochs) if epochs else None,
+            "epochs_max": epochs[-1] if epochs else None,
+            "bytes_sent": self.bytes_sent,
+            "bytes_received": self.bytes_received,
+            "train_loss": None if closed is None else closed.train_loss,
+            "accuracy": None,
+            "loss": None,
+            "epsilon": None if closed is None else closed.epsilon,
+        }
+        return TableRow("rounds", values | columns.values(self.metrics, None if closed is None else closed.train_metrics))
+
+
+class Tables:
+    """Builds the rows of both tables from events."""
+
+    def __init__(self) -> None:
+        self._rounds: dict[int, _Round] = {}
+        """Rounds whose row is incomplete: at most the last two."""
+        self._latest: _Round | None = None
+        self._before_first = _Round(0, datetime.fromtimestamp(0, UTC))
+        """Counts from before round 1, which are added to its row."""
+        self._traffic = Traffic()
+        self._round_columns = _MetricColumns(ROUND_COLUMNS, "")
+        self._update_columns = _MetricColumns(UPDATE_COLUMNS, _EVAL_PREFIX)
+        self._main_metric: str | None = None
+
+    def feed(self, event: Event) -> list[TableRow]:
+        """Add the next event, and return the rows that it completes."""
+        match event:
+            case RoundOpened():
+                self._current.add_bytes(*self._traffic.add(event))
+                return self._open_round(event)
+            case TaskSent():
+                if event.round in self._rounds:
+                    self._rounds[event.round].epochs[event.worker] = event.epochs
+            case UpdateReceived():
+                return [self._receive_update(event)]
+            case ClockJumped():
+                self._current.skipped_s += event.seconds
+            case RunContinued():
+                self._current.skipped_s += event.paused_s
+                self._current.add_bytes(*self._traffic.add(event))
+            case WorkerLost():
+                self._current.counts["lost"] += 1
+            case RoundDeadlineMissed():
+                self._current.counts["deadlines_missed"] += 1
+            case SpecChanged():
+                if self._latest is not None and self._latest.outcome is None:
+                    self._latest.required = event.required
+            case RoundClosed():
+                return self._close_round(event)
+            case VersionEvaluated():
+                self._main_metric = event.main_metric
+                self._round_columns.add(event.metrics, main=event.main_metric)
+                if event.version in self._rounds:
+                    self._rounds[event.version].metrics = event.metrics
+            case CheckpointWritten():
+                if event.version in self._rounds:
+                    self._rounds[event.version].checkpoint = event
+            case RunFinished():
+                self._current.add_bytes(*self._traffic.add(event))
+                return self._finish(event)
+            case _:
+                pass
+        return []
+
+    def incomplete(self) -> list[TableRow]:
+        """Return the rows that are not complete yet, for the report of a run that has not ended."""
+        return [current.row(self._round_columns) for _, current in sorted(self._rounds.items())]
+
+    @property
+    def _current(self) -> _Round:
+        """The round to which counts are added: the last one that was opened."""
+        return self._latest or self._before_first
+
+    def _open_round(self, event: RoundOpened) -> list[TableRow]:
+        if event.round in self._rounds:
+            self._rounds[event.round].reopen(event)
+            return []
+        previous, current = self._latest, _Round(event.round, event.time)
+        current.reopen(event)
+        self._rounds[event.round] = self._latest = current
+        if previous is None:
+            first = self._before_first
+            current.counts, current.bytes_sent, current.bytes_received = first.counts, first.bytes_sent, first.bytes_received
+            return []
+        previous.next_opened_at = current.opened_at
+        if previous.outcome is not None:
+            return []
+        # The coordinator was killed after writing the checkpoint and before logging the end of the round.
+        previous.outcome = Outcome.FULL if previous.accepted == previous.participants else Outcome.QUORUM
+        return self._take_rows_before(previous.number)
+
+    def _receive_update(self, event: UpdateReceived) -> TableRow:
+        if event.result is Result.ACCEPTED:
+            current = self._rounds.get(event.round)
+            if current is not None and event.resume == current.resume:
+                current.accepted += 1
+                if event.round_trip_s is not None:
+                    current.round_trips.append((event.round_trip_s, event.worker))
+                if event.train_s is not None:
+                    current.longest_train_s = max(current.longest_train_s or 0.0, event.train_s)
+        else:
+            self._current.counts[_COUNTED[event.result]] += 1
+        values = dict(zip(UPDATE_COLUMNS, map(vars(event).get, UPDATE_COLUMNS), strict=True))
+        if event.result is not Result.REJECTED:
+            self._update_columns.add(event.metrics, main=self._main_metric)
+            self._update_columns.add(event.train_metrics or (), training=True)
+        return TableRow("updates", values | self._update_columns.values(event.metrics, event.train_metrics))
+
+    def _close_round(self, event: RoundClosed) -> list[TableRow]:
+        current = self._rounds.get(event.round)
+        if current is None:
+            return []
+        self._round_columns.add(event.train_metrics or (), training=True)
+        current.closed, current.outcome, current.duration_s = event, event.outcome, event.duration_s
+        return [] if event.outcome is Outcome.ABORTED else self._take_rows_before(event.round)
+
+    def _take_rows_before(self, closed: int) -> list[TableRow]:
+        return [self._rounds.pop(number).row(self._round_columns) for number in sorted(self._rounds) if number < closed]
+
+    def _finish(self, event: RunFinished) -> list[TableRow]:
+        for current in self._rounds.values():
+            if current.outcome is None:
+                current.outcome = Outcome.ABORTED
+                current.duration_s = round((event.time - current.opened_at).total_seconds(), 3)
+        rows = self.incomplete()
+        self._rounds, self._latest = {}, None
+        return rows
+
+
+def with_all_columns(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the rows of a table with None in the columns that were added after them."""
+    return [dict.fromkeys(rows[-1]) | dict(row) for row in rows]
+
+
+def metric_columns(rows: Sequence[Mapping[str, Any]], main: str | None) -> list[str]:
+    """Return the columns of rounds.csv that have values of a metric: those of evaluation, the main metric first, then those of training."""
+    names = ["accuracy", "loss", "train_loss", *(name for name in (rows[-1] if rows else ()) if name not in ROUND_COLUMNS)]
+    filled = main_first([name for name in names if any(row.get(name) is not None for row in rows)], main)
+    return sorted(filled, key=lambda name: name.startswith(TRAIN_PREFIX))
+
+
+def quantile(ordered: Sequence[float], share: float) -> float | None:
+    """Return a quantile of an ascending sequence, linearly interpolated, or None if the sequence is empty."""
+    if not ordered:
+        return None
+    position = share * (len(ordered) - 1)
+    below = int(position)
+    above = min(below + 1, len(ordered) - 1)
+    return round(ordered[below] + (ordered[above] - ordered[below]) * (position - below), 6)

@@ -1,0 +1,198 @@
+"""events.jsonl: append events in order, keep the tables up to date, and read the log back after a restart."""
+
+from __future__ import annotations
+
+import os
+import select
+from collections import deque
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.files.sync import sync_file
+from fedcore._util.process.log import log_event
+from fedcore.protocol.events import (
+    CheckpointWritten,
+    ClockJumped,
+    TaskSent,
+    TaskSuperseded,
+    UpdateCompared,
+    UpdateReceived,
+    current_time,
+)
+from fedcore.protocol.reasons import Result
+from fedcore.protocol.run_files import EVENTS
+from fedcore.runs.directory import TableFiles, read_events
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from datetime import datetime
+    from pathlib import Path
+
+    from fedcore.protocol.events import Event
+
+
+_NOT_LOGGED = (TaskSent, TaskSuperseded, UpdateCompared, CheckpointWritten)
+"""Events that go to the file but not to stderr, because they occur for every worker in every round, or duplicate another event."""
+_MIN_JUMP_SECONDS = 10.0
+
+
+class EventLog:
+    """Appends events to events.jsonl, and keeps rounds.csv and updates.csv up to date.
+
+    Parameters
+    ----------
+    run_dir : Path
+        Directory of the run. An existing log is continued: an incomplete last line is removed, and ``resume`` is one higher.
+    mirror : int or None
+        File descriptor that each line is also written to, for a supervisor. It is dropped once its reader has gone.
+
+    Attributes
+    ----------
+    watcher : callable or None
+        Called with each new event.
+    on_round : callable or None
+        Called with each new row of rounds.csv.
+    """
+
+    def __init__(self, run_dir: Path, mirror: int | None = None) -> None:
+        self._path = path = run_dir / EVENTS
+        self._mirror = mirror
+        self._unmirrored = b""
+        self._unfollowed: list[Event] = []
+        self._clock_offset: float | None = None
+        self.watcher: Callable[[Event], None] | None = None
+        self.on_round: Callable[[Mapping[str, Any]], None] | None = None
+        self._file = path.open("ab", buffering=0)
+        _remove_incomplete_line(path)
+        self._past_bytes = path.stat().st_size
+        last: deque[Event] = deque(maxlen=1)
+        self._tables = TableFiles(run_dir, _noting(self.past(), last))
+        self.last = last[0] if last else None
+        """The last event of earlier coordinators."""
+        self.resume = 0 if self.last is None else self.last.resume + 1
+        self._seq = 0 if self.last is None else self.last.seq + 1
+
+    def past(self, *kinds: type[Event]) -> Iterator[Event]:
+        """Yield the events of earlier coordinators, or only those of some kinds. They are read from disk, so that memory stays flat."""
+        return read_events(self._path, *kinds, size_bytes=self._past_bytes)
+
+    def append(self, event: Event, *, resume: int | None = None, time: datetime | None = None, more: bool = False) -> Event:
+        """Append an event and return it with its time and number.
+
+        ``resume`` and ``time`` are given only for events that the previous coordinator could not write before it crashed.
+
+        ``more`` says that further events follow, and defers work until the caller calls `mirror` and `follow`. The supervisor then wakes
+        once for several lines, and routine per-worker events reach the tables and watchers in one batch.
+
+        Raises
+        ------
+        OSError
+            The run directory cannot be written.
+        """
+        if time is None:
+            time = self._read_clock()
+        event = event.model_copy(update={"time": time, "seq": self._seq, "resume": self.resume if resume is None else resume})
+        line = event.to_line()
+        self._write(line)
+        self._seq += 1
+        is_routine = isinstance(event, TaskSent) or (isinstance(event, UpdateReceived) and event.result is Result.ACCEPTED)
+        self._unfollowed.append(event)
+        if not (more and is_routine):
+            self.follow()
+        if len(self._unmirrored) + len(line) > select.PIPE_BUF:  # pipe writes up to this size are atomic
+            self.mirror()
+        self._unmirrored += line
+        if not more:
+            self.mirror()
+        if not (is_routine or isinstance(event, _NOT_LOGGED)):
+            log_event(event.event, **{key: value for key, value in event.fields().items() if not isinstance(value, dict)})
+        return event
+
+    def follow(self) -> None:
+        """Pass the new events to the tables and the watchers.
+
+        Raises
+        ------
+        OSError
+            A table cannot be written.
+        """
+        events, self._unfollowed = self._unfollowed, []
+        rows = self._tables.feed(*events)
+        if self.watcher is not None:
+            for event in events:
+                self.watcher(event)
+        if self.on_round is not None:
+            for row in rows:
+                if row.table == "rounds":
+                    self.on_round(row.values)
+
+    def _read_clock(self) -> datetime:
+        """Return the time of the next event. If the clock has jumped since the last one, log that first."""
+        now = current_time()
+        offset = now.timestamp() - monotonic()
+        if self._clock_offset is not None and abs(jump := offset - self._clock_offset) > _MIN_JUMP_SECONDS:
+            self.append(ClockJumped(seconds=round(jump, 3)), time=now, more=True)
+        self._clock_offset = offset
+        return now
+
+    def sync(self) -> None:
+        """Sync the log to disk; called from the thread that writes a version."""
+        sync_file(self._file.fileno())
+
+    def close(self) -> None:
+        """Close the files. If the disk is full, the tables are written again at the next start."""
+        self.mirror()
+        try:
+            with self._tables:
+                self.follow()
+        except OSError as error:
+            log_event("tables_incomplete", error=str(error))
+        self._file.close()
+
+    def _write(self, line: bytes) -> None:
+        """Append the whole line or nothing. A full disk may accept the first part of a line, which is then removed."""
+        rest = memoryview(line)
+        try:
+            while rest:
+                rest = rest[self._file.write(rest) :]
+        except OSError:
+            if len(rest) < len(line):
+                with suppress(OSError):
+                    self._file.truncate(os.fstat(self._file.fileno()).st_size - len(line) + len(rest))
+            raise
+
+    def mirror(self) -> None:
+        """Flush the pending lines to the mirror."""
+        lines, self._unmirrored = self._unmirrored, b""
+        if self._mirror is None or not lines:
+            return
+        try:
+            os.write(self._mirror, lines)
+        except BlockingIOError:
+            pass  # the reader is slow; it can find the lines in the file
+        except OSError:
+            self._mirror = None
+
+
+def _noting(events: Iterable[Event], seen: deque[Event]) -> Iterator[Event]:
+    for event in events:
+        seen.append(event)
+        yield event
+
+
+def _remove_incomplete_line(path: Path) -> None:
+    with path.open("rb+") as file:
+        content_end = file.seek(0, os.SEEK_END)
+        step = 65_536
+        at = content_end
+        while at > 0:
+            start = max(at - step, 0)
+            file.seek(start)
+            newline = file.read(at - start).rfind(b"\n")
+            if newline >= 0:
+                at = start + newline + 1
+                break
+            at = start
+        if at < content_end:
+            file.truncate(at)

@@ -1,0 +1,66 @@
+"""Read new events from the events.jsonl of a running job."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.files.sync import sync_file
+from fedcore.protocol.run_files import EVENTS
+from fedcore.runs.directory import read_event
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.protocol.events import Event
+
+
+class EventTail:
+    """Reads events that are added after its creation, or all with ``from_start``.
+
+    An incomplete last line is ignored, because the next coordinator removes it. That coordinator may also drop the last events, if it
+    restores the log from a bucket.
+    """
+
+    def __init__(self, run_dir: Path, *, from_start: bool = False) -> None:
+        self._path = run_dir / EVENTS
+        self._at = 0
+        self._last_line = b""
+        if not from_start:
+            self.read()
+
+    def read(self) -> list[Event]:
+        """Return the new events, oldest first."""
+        try:
+            with self._path.open("rb") as file:
+                file.seek(self._at - len(self._last_line))
+                is_replaced = file.read(len(self._last_line)) != self._last_line
+                if is_replaced:
+                    self._at = file.seek(0)
+                added = file.read()
+        except FileNotFoundError:
+            return []
+        lines = added[: added.rfind(b"\n") + 1].splitlines(keepends=True)
+        seen = read_event(self._last_line) if is_replaced else None
+        self._at += sum(map(len, lines))
+        self._last_line = lines[-1] if lines else b"" if is_replaced else self._last_line
+        return [event for event in map(read_event, lines) if event is not None and (seen is None or event.time > seen.time)]
+
+    def append_after(self, line: bytes) -> None:
+        """Append a line, or nothing if that fails. Only allowed while no coordinator is running.
+
+        Raises
+        ------
+        OSError
+            The file cannot be written.
+        """
+        self.read()
+        with self._path.open("ab", buffering=0) as file:
+            file.truncate(self._at)
+            try:
+                rest = memoryview(line)
+                while rest:
+                    rest = rest[file.write(rest) :]
+                sync_file(file.fileno())
+            except OSError:
+                file.truncate(self._at)
+                raise

@@ -1,0 +1,130 @@
+"""The manifest: the one object that says which files a run consists of, and which coordinator may change them.
+
+The content of the files is in parts. Each part is an object with a unique key, and is never overwritten. So replacing the manifest changes
+all files at once, and a conditional put of the manifest is all the fencing that is needed.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime  # noqa: TC003 - pydantic reads the annotations
+from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
+
+import xxhash
+from pydantic import BaseModel, ConfigDict, Field
+
+from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, RETAINED, SUM, SUMMARY, VERSIONS
+from fedcore.runs.object_storage.errors import BucketError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from fedcore.runs.object_storage.bucket import Bucket
+
+MANIFEST = "checkpoints/manifest.json"
+PARTS = "checkpoints/parts"
+PROBES = "checkpoints/probes"
+
+LOGS = (EVENTS, LEDGER)
+"""Files that only grow while a coordinator runs."""
+STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS)
+"""Files and folders of a run directory that are kept in the bucket. Models and tables are generated from them."""
+_NAME = "|".join(
+    [
+        *map(re.escape, (JOB, *LOGS, SUMMARY)),
+        rf"{VERSIONS}/({RETAINED}/)?\d+\.(json|safetensors|optimizer)",
+        rf"({SUM}|{RESULTS})/[^./][^/]*",
+    ]
+)
+_SCHEMA = 1
+
+
+class ObjectPart(NamedTuple):
+    """An object with a range of a file."""
+
+    key: Annotated[str, Field(pattern=r"^\d+-\d+$")]
+    """Its name in `PARTS`: the epoch of the coordinator that wrote it, and a serial number."""
+    size_bytes: int
+    checksum: str
+    """XXH3, 128 bits in hex."""
+
+    def matches(self, content: bytes) -> bool:
+        """Return whether this is the part's content."""
+        return xxhash.xxh3_128_hexdigest(content) == self.checksum
+
+
+class Manifest(BaseModel):
+    """The state of a run in a bucket."""
+
+    model_config = ConfigDict(frozen=True)
+
+    epoch: int = 0
+    """Increases each time that a coordinator takes over."""
+    writer: str = ""
+    """Random name of the process that has taken over last."""
+    attempt: tuple[str, int] | None = None
+    """If it is a pod: the uid of its FederatedJob, and its attempt."""
+    serial: int = 0
+    """Increases with each write, so that no two manifests have the same ETag."""
+    written_at: datetime | None = None
+    run_id: str = ""
+    uid: str = ""
+    """Of the FederatedJob that last ran the run; empty outside a cluster."""
+    code: str | None = None
+    """The code of that job; see `fedcore.protocol.events.RunStarted`."""
+    earlier_continuations: int = 0
+    """Added to that job's own count of continuations, which starts at 0."""
+    published: bool = False
+    """Whether the results of this state exist under their plain names."""
+    files: dict[Annotated[str, Field(pattern=f"^({_NAME})$")], tuple[ObjectPart, ...]] = {}
+    """By path in the run directory."""
+
+    @property
+    def keys(self) -> set[str]:
+        """Keys of all parts."""
+        return {f"{PARTS}/{part.key}" for parts in self.files.values() for part in parts}
+
+    def encode(self) -> bytes:
+        """Return the content of the object."""
+        return dump_checked({"schema": _SCHEMA, **self.model_dump(mode="json")})
+
+    @classmethod
+    def read(cls, bucket: Bucket) -> tuple[Self, str | None]:
+        """Return the manifest of a location and its ETag; an empty one and None if there is none.
+
+        Raises
+        ------
+        BucketError
+            It is damaged, was written by a newer FedCore, or cannot be read.
+        """
+        found = bucket.get(MANIFEST)
+        if found is None:
+            return cls(), None
+        try:
+            content = load_checked(found[0])
+            if content["schema"] > _SCHEMA:
+                raise BucketError(f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade FedCore to use it")
+            return cls.model_validate(content), found[1]
+        except (ValueError, KeyError, TypeError):
+            pass
+        raise BucketError(f"{bucket.url}/{MANIFEST} is damaged. Nothing was changed. Restore it from a backup, or choose another prefix")
+
+
+def stored_files(run_dir: Path, entries: Sequence[str] = STORED) -> list[str]:
+    """Return the paths, relative to a run directory, of the files in these entries of it that belong in the bucket."""
+    paths = (path for entry in entries for path in ((run_dir / entry).rglob("*") if (run_dir / entry).is_dir() else [run_dir / entry]))
+    return sorted(name for path in paths if re.fullmatch(_NAME, name := path.relative_to(run_dir).as_posix()) and path.is_file())
+
+
+def leading_parts(path: Path, parts: Sequence[ObjectPart]) -> tuple[ObjectPart, ...]:
+    """Return the parts with which a local file starts."""
+    with path.open("rb") as file:
+        count = next((index for index, part in enumerate(parts) if not part.matches(file.read(part.size_bytes))), len(parts))
+    return tuple(parts[:count])
+
+
+def size_of(parts: Sequence[ObjectPart]) -> int:
+    """Return the length of a file in bytes."""
+    return sum(part.size_bytes for part in parts)

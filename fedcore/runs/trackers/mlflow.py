@@ -1,0 +1,98 @@
+"""MLflow tracker. Runs are in the experiment ``MLFLOW_EXPERIMENT_NAME``, by default one with the job's name."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from typing import TYPE_CHECKING, Any
+
+from fedcore.protocol.reasons import Phase
+from fedcore.runs.trackers.protocol import numbers
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from mlflow.tracking import MlflowClient
+
+    from fedcore.runs.trackers.protocol import RoundRow, RunInfo, Summary
+
+_RUN_ID = "fedcore.run_id"
+_MAX_PARAMETERS = 100
+"""Limit of MLflow for one call."""
+_MAX_PARAMETER_CHARS = 500
+_UNSAFE = re.compile(r"[^\w.\- ]")
+"""Matches what MLflow refuses in the name of a metric, or interprets as a path."""
+
+
+class MLflow:
+    """Logs rounds.csv as metrics, the job's spec as parameters, and the result as status and tags."""
+
+    def __init__(self) -> None:
+        self._client: MlflowClient | None = None
+        self._run_id = ""
+
+    def on_run_start(self, run: RunInfo) -> None:
+        """Create the run, or find it if it is resumed."""
+        os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # do not contact servers that the user has not configured
+        from mlflow.entities import Param
+        from mlflow.tracking import MlflowClient
+
+        client = self._client = MlflowClient()
+        experiment = _experiment(client, run.job)
+        found = client.search_runs([experiment], filter_string=f"tags.`{_RUN_ID}` = '{run.run_id}'", max_results=1)
+        if found:
+            self._run_id = found[0].info.run_id
+            client.update_run(self._run_id, status="RUNNING")
+            return
+        made = client.create_run(experiment, run_name=run.run_dir.name, tags={_RUN_ID: run.run_id, "fedcore.job": run.job})
+        self._run_id = made.info.run_id
+        parameters = [Param(name, str(value)[:_MAX_PARAMETER_CHARS]) for name, value in _flat(run.spec)]
+        client.log_batch(self._run_id, params=parameters[:_MAX_PARAMETERS])
+
+    def log_round(self, row: RoundRow) -> None:
+        """Log the metrics of a round."""
+        from mlflow.entities import Metric
+
+        assert self._client is not None
+        now = int(time.time() * 1000)
+        metrics = [Metric(name, value, now, row["round"]) for name, value in numbers(_with_safe_names(row)).items()]
+        self._client.log_batch(self._run_id, metrics=metrics)
+
+    def on_run_end(self, summary: Summary) -> None:
+        """Log the result."""
+        assert self._client is not None
+        for name in ("phase", "reason", "message"):
+            self._client.set_tag(self._run_id, f"fedcore.{name}", summary[name])
+        if "best" in summary:
+            self._client.set_tag(self._run_id, "fedcore.main_metric", summary["main_metric"])
+            self._client.set_tag(self._run_id, "fedcore.best_round", summary["best"]["round"])
+        self._client.set_terminated(self._run_id, "FINISHED" if summary["phase"] == Phase.SUCCEEDED else "FAILED")
+
+
+def _with_safe_names(row: RoundRow) -> dict[str, Any]:
+    """Replace characters that MLflow refuses by underscores, because one such name would fail the whole batch."""
+    safe: dict[str, Any] = {}
+    for column, value in row.items():
+        name = _UNSAFE.sub("_", column)
+        while name in safe:
+            name += "_"
+        safe[name] = value
+    return safe
+
+
+def _experiment(client: MlflowClient, job: str) -> str:
+    requested = os.environ.get("MLFLOW_EXPERIMENT_ID")
+    if requested:
+        return requested
+    name = os.environ.get("MLFLOW_EXPERIMENT_NAME") or job
+    known = client.get_experiment_by_name(name)
+    return str(client.create_experiment(name) if known is None else known.experiment_id)
+
+
+def _flat(fields: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in fields.items():
+        if isinstance(value, dict):
+            yield from _flat(value, f"{before}{name}.")
+        else:
+            yield f"{before}{name}", value

@@ -1,5 +1,0 @@
-"""Sites: organizations that approve a job, run its workers on their own data, and limit what those reveal. See docs/guides/federation.md.
-
-Read `runner` first: it polls for `offers` of jobs, and starts workers for those that the site's `policy` allows. `invitation` describes how
-an organizer and a site exchange their keys beforehand.
-"""

@@ -1,9 +1,0 @@
-"""What a site reveals about its table in a statistics job. The task itself is `fedcore.tasks.statistics`.
-
-============ ===================================================================================================
-`question`   the columns that a job asks for
-`summary`    what a site reveals about them, after the rules of statistical disclosure control
-`releases`   the summaries that a site has released; every one after the first needs approval
-`sums`       a summary as arrays of a fixed shape, which secure aggregation adds up
-============ ===================================================================================================
-"""

@@ -1,0 +1,1 @@
+"""Compare regressions with R. ``python -m tests.analyses.regression.against_r`` rewrites figures.json, the sample that needs no R."""

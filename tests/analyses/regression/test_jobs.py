@@ -1,0 +1,149 @@
+"""The templates ``glm`` and ``cox`` as whole jobs: with secure aggregation, restarts, small sites and lost ones."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import statsmodels.api as sm
+import statsmodels.formula.api as smf
+import yaml
+
+import fedcore.cli
+from fedcore.analyses.regression.site import RegressionTask
+from fedcore.tasks.methods import client_method
+from tests.reference.harness import Cluster, Killed, run_job
+from tests.reference.jobs import Faults, Scenario
+
+TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
+LONG_FORM = {
+    "rounds": 50,
+    "quorum.percent": 100,
+    "task.entrypoint": "fedcore.analyses.regression:task",
+    "strategy.entrypoint": "fedcore.analyses.regression:strategy",
+    "strategy.methods": ["categories", "column_sums", "derivatives", "survival_counts"],
+}
+"""The harness does not expand ``task.analysis``."""
+MASKED = {"security.secureAggregation.mode": "required"}
+
+
+@pytest.fixture
+def data(tmp_path):
+    for name in ("glm", "cox"):
+        shutil.copytree(TEMPLATES / name, tmp_path / name)
+    return tmp_path
+
+
+@pytest.fixture
+def run(data, monkeypatch):
+    """Run a template's job, and return its record and result files. Worker 1 has a policy if the template's folder has one."""
+    original = Cluster._worker_options
+
+    def run(template, options=(), faults=None, **parameters):
+        def worker_options(cluster, index, attempt):
+            policy = data / template / "site.yaml"
+            own = {"policy": policy, "job": "study", "site_dir": data / "site"} if index == 1 and policy.exists() else {}
+            return original(cluster, index, attempt).model_copy(update={"data_dir": data / template, **own})
+
+        monkeypatch.setattr(Cluster, "_worker_options", worker_options)
+        given = yaml.safe_load((data / template / "job.yaml").read_text())["spec"]
+        spec = LONG_FORM | {f"{part}.{name}": value for part in given for name, value in given[part].items() if name != "analysis"}
+        spec["task.parameters"] |= parameters
+        folder = data / f"run-{len(list(data.iterdir()))}"
+        folder.mkdir()
+        record = run_job(Scenario(0, spec | dict(options), faults or Faults()), folder)
+        return record, {path.name: path.read_bytes() for path in (folder / "run/results").glob("*")}
+
+    return run
+
+
+def pooled(folder):
+    return pd.concat([pd.read_csv(folder / f"site-{index}.csv").assign(site=index) for index in range(3)], ignore_index=True).dropna()
+
+
+def ending(record):
+    return next(f"{event['phase']}: {event['message']}" for event in record.events if event["event"] == "run_finished")
+
+
+def assert_equal(record, reference):
+    assert ending(record).startswith("Succeeded")
+    np.testing.assert_allclose(record.model["coefficients"], reference.params, rtol=0, atol=1e-8)
+    np.testing.assert_allclose(np.sqrt(np.diag(record.model["covariance"])), reference.bse, rtol=0, atol=1e-8)
+
+
+@pytest.mark.slow
+def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and_after_crashes(run, data):
+    record, files = run("glm")
+    rows = pooled(data / "glm")
+    assert set(rows[rows.ward == "geriatric"].site) == {2}
+    formula = (
+        "readmitted ~ I(age / 10) + I(1 * (sex == 'male')) + I(1 * (ward == 'geriatric')) + I(1 * (ward == 'surgical')) + np.log(stay_days)"
+    )
+    assert_equal(record, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
+    assert set(files) == {"coefficients.csv", "fit.csv", "forest_plot.svg", "joint_tests.csv"}
+    assert run("glm", MASKED)[1] == files
+    disturbed, same = run("glm", faults=Faults(worker_crashes={10}, coordinator_crashes={18}))
+    assert same == files
+    assert any(event["event"] == "coordinator_resumed" for event in disturbed.events)
+    assert any(event["event"] == "worker_registered" and event["attempt"] > 1 for event in disturbed.events)
+
+
+@pytest.mark.slow
+def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
+    record, files = run("cox", MASKED)
+    rows = pooled(data / "cox")
+    design = np.column_stack([rows.arm == "treatment", rows.age / 10, rows.stage == 2, rows.stage == 3])
+    assert_equal(record, sm.PHReg(rows.days, design, rows.status == "died", strata=rows.site, ties="efron").fit(tol=1e-12))
+    assert {"survival_curves.svg", "log_rank_test.csv", "proportional_hazards.csv"} < set(files)
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"])
+def test_a_site_that_is_too_small_is_named(run, data, options):
+    table = data / "glm/site-1.csv"
+    table.write_text("".join(table.read_text().splitlines(keepends=True)[:8]))
+    record, files = run("glm", options)
+    assert ending(record).startswith("Failed")
+    assert [index for index in range(3) if f"worker-{index}" in ending(record)] == [1]
+    assert not files
+
+
+def test_diagnostics_pass_the_gate_of_a_site(run, data):
+    asked = {"standardErrors": "robust", "heterogeneity": "true", "formula": 'Surv(days, status == "died") ~ arm + age'}
+    parameters = dict.fromkeys(("model", "table", "curves", "binWidth", "maxTime", *asked), "any")
+    rule = {"name": "study", "entrypoint": LONG_FORM["task.entrypoint"], "parameters": parameters, "limits": {"epochs": 100, "rounds": 50}}
+    (data / "cox/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"allow": "detailed"}}}))
+    record, files = run("cox", **asked)
+    assert {"heterogeneity.csv", "proportional_hazards.csv"} < set(files), ending(record)
+    assert "Warning" not in ending(record)
+
+
+def test_a_job_cannot_lower_the_thresholds_of_a_policy(run, data):
+    parameters = dict.fromkeys(("model", "formula", "table", "minCategoryCount"), "any")
+    rule = {
+        "name": "study",
+        "entrypoint": "fedcore.analyses.regression:task",
+        "parameters": parameters,
+        "limits": {"epochs": 100, "rounds": 50},
+    }
+    (data / "glm/site.yaml").write_text(yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"minCategoryCount": 40}}}))
+    record, _ = run("glm", minCategoryCount="1")
+    assert "worker-1" in ending(record)
+    assert "declined" in ending(record)
+    assert "fewer than" not in str(record.events), "the reason stays at the site"
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param(MASKED, marks=pytest.mark.long)], ids=["plain", "masked"])
+def test_a_fit_does_not_continue_without_a_lost_site(run, monkeypatch, options):
+    @client_method
+    def derivatives(task, weights, work, original=RegressionTask.derivatives):
+        if work.round == 5 and len(task._table) == 60:
+            raise Killed
+        return original(task, weights, work)
+
+    monkeypatch.setattr(RegressionTask, "derivatives", derivatives)
+    record, files = run("glm", options or {"quorum.percent": 50})
+    assert ending(record).startswith("Failed")
+    assert "worker-1" in ending(record)
+    assert [event["outcome"] for event in record.events if event["event"] == "round_closed"] == ["full"] * 4 + ["aborted"]
+    assert not files

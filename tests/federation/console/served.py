@@ -1,0 +1,107 @@
+"""A site with its console. The test plays the hub, and steps the site's runner."""
+
+import hashlib
+import json
+from contextlib import contextmanager
+
+from fedcore.federation.console.server import start_console
+from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore.federation.site.gate.audit import AUDIT, write_audit
+from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_text, read_site_key
+from fedcore.shipping.archive import pack_files
+from fedcore.supervision.supervisor import Exited
+from support.console import fetch
+from tests.federation.site.conftest import HUB, SteppedSite
+
+REQUEST, RECEIPT = "requests/study", "history/study"
+METHODS = ["categories", "column_sums", "derivatives"]
+ROWS = "id,age,ill\n" + "".join(f"{row},{30 + row * 7 % 41},{row % 2}\n" for row in range(60))
+
+
+class ServedSite(SteppedSite):
+    def __init__(self, folder):
+        create_site_key(folder / "clinic.key")
+        (folder / "stays.csv").write_text(ROWS)
+        super().__init__(folder)
+        self.console = start_console(self.state_dir, folder / "site.yaml", 0)
+        self.url = self.console.url
+
+    def set_policy(self, dataset=(), **policy):
+        stays = {"path": "stays.csv", "person": "id", **dict(dataset)}
+        super().set_policy(**{"datasets": {"stays": stays}, "codeReviewers": ["Code Reviewer"], **policy})
+
+    @property
+    def job(self):
+        return self.steward.job("study")
+
+    @property
+    def decisions(self):
+        return self.steward.decisions(self.job.id)
+
+    def ask(self, others=("north", "south"), **changes):
+        """Offer a regression with secure aggregation."""
+        keys = {"clinic": read_site_key(self.folder / "clinic.key"), **{name: coordinator_key(name) for name in others}}
+        partners = [Partner(name=name, indexes=[slot], public_key=public_text(key)) for slot, (name, key) in enumerate(keys.items())]
+        terms = {
+            "uid": "u1",
+            "name": "study",
+            "coordinator_key": HUB.key,
+            "indexes": [0],
+            "replicas": 3,
+            "rounds": 5,
+            "epochs": 1,
+            "title": "Age and illness",
+            "purpose": "Find risk factors.",
+            "contact": "Study office",
+            "dataset": "stays",
+            "entrypoint": "fedcore.analyses.regression:task",
+            "parameters": {"model": "logistic", "formula": "ill ~ age"},
+            "algorithm": "strategy",
+            "methods": METHODS,
+            "settings": {"methods": json.dumps(METHODS)},
+            "masked": True,
+            "cohort": CohortTerms(workers=3, sites=partners, smallest=3, min_epochs=1),
+        }
+        return self.offer(Offer(**terms | changes))
+
+    def ask_with_code(self, files=(), **changes):
+        """Offer a training whose code comes from the hub."""
+        archive = self.files["project"] = pack_files({"task.py": b"RATE = 1\n", **dict(files)})
+        terms = {"entrypoint": "task:task", "parameters": {}, "methods": [], "settings": {"baselines": "true"}}
+        terms |= {"metrics": ["accuracy"], "main_metric": "accuracy", "project": OfferedProject(sha256=hashlib.sha256(archive).hexdigest())}
+        return self.ask(**terms | changes)
+
+    def finish(self, **changes):
+        """Let the worker exit, and the hub report the end of the job."""
+        self.ask(**{"phase": "Succeeded", "path": "/jobs/study", **changes})
+        self.end(Exited("worker-0", 0))
+        return self.offer(*self.offers)
+
+    def get(self, path="", **headers):
+        return fetch(self.url, path, **headers)
+
+    def post(self, path=REQUEST, **form):
+        return fetch(self.url, path, {"by": "Data Steward", "version": self.job.version, **form})
+
+    def read_request(self):
+        """Open the request, and read it again once the runner has had its turn."""
+        self.get(REQUEST)
+        self.look()
+        return self.get(REQUEST)
+
+    def log(self, event, **fields):
+        write_audit(self.state_dir / AUDIT, event, sync=False, **{"id": self.job.id, "index": 0, **fields})
+
+    def receive(self, files):
+        folder = self.state_dir / self.job.id / "results"
+        folder.mkdir(parents=True)
+        for name, text in files.items():
+            (folder / name).write_text(text)
+        return folder
+
+    @contextmanager
+    def editing(self):
+        """Change the job's record, until the runner's next step."""
+        record = self.steward.site()
+        yield record.jobs[0]
+        self.steward.store.write_site(record)

@@ -1,0 +1,139 @@
+"""Receipts of unusual histories. tests/docs/test_study.py compares the counts with those of real runs."""
+
+import pytest
+
+from fedcore.federation.console.receipt import make_receipt
+from fedcore.federation.site.decision import describe_withheld
+from fedcore.federation.site.gate.audit import AUDIT
+from fedcore.federation.site.policy import Reveal
+from fedcore.metrics import mean, roc_auc
+from tests.federation.console.served import REQUEST
+
+
+def rows(site):
+    return {label: " ".join(texts) for label, texts in make_receipt(site.steward, "study").rows.items()}
+
+
+def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
+    site.ask()
+    site.approve()
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=["age"])
+    site.log("asked", kind="init", round=0)
+    site.log("sent", round=0, bytes=7, report={})
+    for number, members in (1, [0, 1, 2]), (2, [0, 1, 2]), (2, [0, 1, 2]), (3, [0, 1, 3]):
+        site.log("asked", kind="train", round=number)
+        site.log("sent", round=number, report={"sum": {"offer": {}}})
+        site.log("sent", round=number, bytes=100, report={"sum": {}})
+        site.log("summed", round=number, members=members)
+    site.log("sent", declined_round=4, report={"declined": "no"})
+    site.log("sent", id="another-job", round=4, bytes=100, report={})
+    site.log("asked", kind="evaluate", round=3)
+    site.log("summed", round=3, members=[0, 1, 2])
+    assert rows(site)["What left"].startswith("4 masked answers, 400 B in all.")
+    assert rows(site)["Masked together with"].startswith("north, south (2 answers). north, the organizer (1 answer). The partners varied.")
+
+
+def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    site.log("answered", round=1, bytes=100, report={"metrics": {"accuracy": 1, "withheld": 1}})
+    site.log("sent", round=1, bytes=100, report={"metrics": {"accuracy": 1}, "train_loss": 1})
+    site.log("sent", version=1, report={"scores": [{"metrics": {"accuracy": 1}}]})
+    assert rows(site)["What left"].startswith("1 unmasked answer, 100 B")
+    assert "1 set of quality measures, unmasked: accuracy, loss. Your comparison" in rows(site)["What left"]
+    assert rows(site)["Masked together with"].startswith("Nobody.")
+
+
+def test_a_later_offer_does_not_change_the_receipt(site):
+    site.ask()
+    site.approve()
+    before = rows(site)
+    site.ask(purpose="Something else.", contact="Another office", parameters={"model": "linear", "formula": "age ~ 1"})
+    assert rows(site) | {"Outcome": ""} == before | {"Outcome": ""}
+    assert before["Decisions"].startswith("Approved by Data Steward on ")
+
+
+def test_an_automatic_approval_is_named_as_such(site):
+    rule = {
+        "entrypoint": site.ask().offer.entrypoint,
+        "parameters": {"model": "any", "formula": "any"},
+        "limits": {"epochs": 1, "rounds": 5},
+    }
+    site.set_policy(jobs=[{"name": "study", "approval": "none", **rule}])
+    site.look()
+    assert rows(site)["Decisions"].startswith("Approved automatically")
+
+
+def test_a_missing_audit_log_does_not_pass_for_proof_that_nothing_left(site):
+    site.ask()
+    assert rows(site)["What left"].startswith("No answers")
+    site.approve()
+    (site.state_dir / AUDIT).unlink()
+    assert rows(site)["What left"].startswith("Unknown.")
+
+
+def test_an_accepted_risk_is_a_decision_and_not_a_message_to_the_organizer(site):
+    site.ask()
+    site.read_request()
+    with site.editing() as job:
+        job.trial.risks = ("age differs by one person",)
+    assert [site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})] == [400, 303]
+    assert "Accepted the risk" in rows(site)["Decisions"]
+    assert "message" not in rows(site)["What left"]
+
+
+def test_a_validation_site_counts_its_quality_measures(site):
+    site.ask_with_code(masked=False, cohort=None, evaluate_only=True)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    site.log("registered", eval_samples=60)
+    for version, report in enumerate([{"metrics": {"loss": 1}, "statistics": {"accuracy": ""}}] * 3 + [{}]):
+        site.log("sent", version=version, report=report)
+    assert "3 sets of quality measures, unmasked: accuracy, loss. The number of records or people (60 for" in rows(site)["What left"]
+
+
+def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
+    site.ask()
+    site.approve()
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=["age"])
+    site.log("asked", kind="train", round=1)
+    site.log("summed", round=1, members=[0, 1, 2])
+    site.finish()
+    before, later = rows(site), {"Outcome": "", "Decisions": ""}
+    site.ask(("x", "y"), title="Forged", purpose="Forged.", restarts=1, phase="Queued")
+    assert site.approve().state == "approved"
+    assert rows(site) | later | {"Reference": ""} == before | later | {"Reference": ""}
+    site.ask(("north", "west"), purpose="Plan beds.", restarts=1, phase="Running")
+    site.approve()
+    assert (rows(site)["Stated purpose"], rows(site)["Other sites asked"]) == ("Find risk factors. Plan beds.", "north, south, west")
+    assert rows(site)["Masked together with"].startswith("north, south or west (1 answer). The partners varied.")
+    assert not any("Forged" in site.get(page).text for page in ("history", "history/study", "datasets"))
+
+
+def test_a_receipt_mentions_the_notice_of_withheld_metrics(site):
+    site.ask_with_code()
+    assert "does not share" not in rows(site)["What left"]
+    site.log("told", note=describe_withheld(site.job.offer, Reveal(metrics=())))
+    assert "names what your site does not share" in rows(site)["What left"]
+
+
+def test_the_note_of_a_steward_who_declines_is_not_the_outcome(site):
+    site.ask()
+    site.post(f"{REQUEST}/decline", note="Changed my mind.")
+    site.look()
+    assert rows(site)["Outcome"].endswith("provisional. Your site has declined it.")
+
+
+@pytest.mark.parametrize(("metric", "is_histogram"), [(mean([0.2, 0.7]), False), (roc_auc([0, 1], [0.2, 0.7], from_logits=False), True)])
+def test_unmasked_histograms_are_named(site, metric, is_histogram):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="detailed", columns=None)
+    site.log("sent", version=1, report={"statistics": {"score": metric.to_text()}})
+    assert ("Histograms of the model's scores by outcome, unmasked, for score." in rows(site)["What left"]) == is_histogram
+
+
+@pytest.mark.parametrize("level", ["aggregate", "detailed"])
+def test_a_validation_site_is_warned_of_histograms_before_it_approves(site, level):
+    site.set_policy(dataset={"allow": "detailed"})
+    site.ask_with_code(masked=False, cohort=None, evaluate_only=True, disclosure=level)
+    for shown in site.read_request().text, dict(site.job.terms)["also sent"]:
+        assert ("unmasked histogram of scores" in shown) == (level == "detailed")

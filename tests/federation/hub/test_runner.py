@@ -1,0 +1,105 @@
+"""The queue, with a clock that the tests advance. They speak for the sites."""
+
+import shutil
+
+import pytest
+
+from bench.federation.processes import write_project
+from fedcore.federation.hub.runner import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
+from fedcore.federation.hub.snapshot import add_job
+from fedcore.federation.offers import SiteReport
+from support.coordinator import until
+
+
+class Hub:
+    def __init__(self, federation):
+        self.federation, self.now = federation, 0.0
+        self.runner = HubRunner(federation.hub, lambda: self.now)
+
+    def restart(self):
+        self.runner.close()
+        self.runner = HubRunner(self.federation.hub, lambda: self.now)
+        self.runner.step()
+
+    def submit(self, name):
+        job = add_job(self.federation.hub, write_project(self.federation.folder / name, {}, {"task.py": "task = None"}))
+        self.runner.step()
+        return job
+
+    def poll(self, sites="abc", **states):
+        """Report states by the names of the jobs, and return the last site's offers."""
+        uids = {job.parsed.name: job.request.uid for job in self.runner.jobs.values()}
+        offers = [self.runner.answer(site, SiteReport(states={uids[name]: state for name, state in states.items()})) for site in sites]
+        self.runner.step()
+        return {offer.name: offer for offer in offers[-1]}
+
+    def wait_for(self, job, phase):
+        until(lambda: self.runner.step() or job.current_status().phase == phase)
+
+
+@pytest.fixture
+def hub(federation):
+    yield (hub := Hub(federation))
+    hub.runner.close()
+
+
+def test_waiting_jobs_have_no_process_and_survive_a_restart(hub):
+    hub.submit("one"), hub.submit("two")
+    before = hub.poll("ab", one="ready", two="declined")
+    assert (before["one"].phase, before["one"].pending) == ("Queued", ("c",))
+    assert before["one"].coordinator_key != before["two"].coordinator_key
+    assert not any(job.process for job in hub.runner.jobs.values())
+    hub.restart()
+    assert hub.poll("ab") == before
+
+
+@pytest.mark.slow
+def test_an_ended_job_is_offered_until_a_site_is_done_and_runs_only_if_resumed(hub, fedcore):
+    job = hub.submit("one")
+    assert "has not ended" in fedcore("hub", "resume", "one", code=2)
+    fedcore("stop", "one")
+    hub.wait_for(job, "Failed")
+    assert "the organizer has stopped the job" in fedcore("watch", "one", code=130)
+    assert not hub.poll("a", one="done")
+    hub.restart()
+    assert not hub.poll("a")
+    assert hub.poll("bc", one="ready")["one"].phase == "Failed"
+    fedcore("hub", "resume", "one", "--rounds", 3, "--detach")
+    hub.runner.step()
+    offer = hub.poll("a", one="done")["one"]
+    assert (offer.phase, offer.restarts, offer.rounds) == ("Queued", 1, 3)
+
+
+def test_a_damaged_or_deleted_job_does_not_affect_the_others(hub, fedcore):
+    damaged, deleted, _ = map(hub.submit, ("one", "two", "three"))
+    damaged.request_file.write_text("{")
+    hub.restart()
+    shutil.rmtree(deleted.path)
+    hub.runner.step()
+    assert list(hub.poll()) == ["three"]
+    assert "is missing or damaged" in fedcore("list")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("state", "seconds"), [("declined", BLOCKED_SECONDS), ("ready", STALLED_SECONDS)], ids=["withdrawn", "no worker"])
+def test_a_stuck_job_makes_way_and_gets_another_turn(hub, state, seconds):
+    one, two = hub.submit("one"), hub.submit("two")
+    hub.poll(one="ready", two="ready")
+    hub.poll("c", one=state)
+    hub.now += seconds - 1
+    hub.poll()
+    assert (one.read_status().phase, two.read_status().phase) == ("Running", "Queued")
+    hub.now += 2
+    hub.wait_for(two, "Running")
+    assert hub.poll(one="ready")["one"].phase == "Queued"
+    two.stop()
+    hub.wait_for(one, "Running")
+
+
+@pytest.mark.slow
+def test_a_coordinator_that_cannot_start_fails_its_job(hub, fedcore):
+    job = hub.submit("one")
+    (job.path / "job.yaml").write_text("damaged")
+    hub.poll(one="ready")
+    hub.wait_for(job, "Failed")
+    assert "CoordinatorFailed" in fedcore("watch", code=1)

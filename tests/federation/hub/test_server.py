@@ -1,0 +1,162 @@
+"""The hub's two ports, served from a thread, and called with the sites' real keys."""
+
+import asyncio
+import socket
+import threading
+from contextlib import AsyncExitStack, ExitStack, closing
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from bench.federation.processes import write_project
+from fedcore.client.transport.errors import HttpStatusError, TransientError
+from fedcore.client.transport.http import HttpClient
+from fedcore.federation.hub import runner as runner_module
+from fedcore.federation.hub.server import open_hub
+from fedcore.federation.hub.snapshot import add_job
+from fedcore.federation.offers import read_offers
+from fedcore.federation.site.identity import prove_identity
+from fedcore.federation.site.joining import join_federation
+from fedcore.http_server import limits
+from fedcore.protocol.errors import RpcFaultError
+from support.coordinator import until
+
+
+class Hub:
+    def __init__(self, federation):
+        self.federation, self.loop = federation, asyncio.new_event_loop()
+        self.job = add_job(federation.hub, write_project(federation.folder / "study", {}, {"task.py": "task = None"}))
+
+    def run(self, coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result()
+
+    def step(self):
+        async def step():
+            self.runner.step()
+
+        self.run(step())
+
+    def client(self, path):
+        return closing(HttpClient(self.federation.invitation.address + path, self.federation.hub.authority))
+
+    def call(self, site, method, *params, offer=None, home=None):
+        key = self.federation.invitation.hub_key if offer is None else offer.coordinator_key
+        with self.client(f"{offer.path if offer else ''}/site") as client:
+            token = prove_identity(client, self.federation.folder / (home or site) / f"{site}.key", site, 0, 0, key)
+            return token, client.call(method, (token, *params))
+
+    def poll(self, site, home=None, **report):
+        self.step()
+        uid = self.job.read_request().uid
+        answer = self.call(site, "fedcore.jobs", {name: {uid: value} for name, value in report.items()}, home=home)
+        self.step()
+        return read_offers(self.federation.invitation.hub_key, *answer)
+
+    def page(self, **headers):
+        with closing(HTTPConnection(urlsplit(self.runner.page).netloc)) as connection:
+            connection.request("GET", "/", headers=headers)
+            return connection.getresponse().read().decode()
+
+
+@pytest.fixture
+def hub(federation, monkeypatch):
+    monkeypatch.setattr(runner_module, "AWAY_SECONDS", 3600)  # these sites poll only once
+    hub, stack = Hub(federation), AsyncExitStack()
+    (thread := threading.Thread(target=hub.loop.run_forever, daemon=True)).start()
+    hub.runner = hub.run(stack.enter_async_context(open_hub(federation.hub.path, page_port=0)))
+    yield hub
+    hub.run(stack.aclose())
+    hub.run(hub.loop.shutdown_default_executor())
+    hub.loop.call_soon_threadsafe(hub.loop.stop)
+    thread.join()
+    hub.loop.close()
+
+
+def test_a_site_can_neither_submit_nor_stop_a_job(hub):
+    (offer,), request = hub.poll("a"), hub.job.read_request()
+    for method, argument in ("fedcore.submit", request.job), ("fedcore.stop", offer.uid):
+        for where in None, offer:
+            with pytest.raises(RpcFaultError, match="a site can only fetch"):
+                hub.call("a", method, argument, offer=where)
+        for path in "", "/jobs", offer.path, f"{offer.path}/stop":
+            with hub.client(path) as client, pytest.raises((HttpStatusError, TransientError), match=r"404|503"):
+                client.call(method, (argument,))
+    assert (hub.poll("a"), hub.job.read_request()) == ((offer,), request)
+
+
+@pytest.mark.slow
+def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
+    (before,) = hub.poll("b")
+    Path("new").mkdir()
+    join_federation(federation.invitation, "a", Path("new/site.yaml"))
+    with pytest.raises(RpcFaultError, match="no site with this name and key"):
+        hub.poll("a", "new")
+    fedcore("hub", "admit", "--replace", "new/a.reply")
+    fedcore("hub", "remove", "c")
+    assert hub.poll("a", "new")
+    for site in "ac":
+        with pytest.raises(RpcFaultError, match="no site with this name and key"):
+            hub.poll(site)
+    (after,) = hub.poll("b")
+    assert after.spec_sha256 != before.spec_sha256
+    assert after.suspended == ("c",)
+    said = fedcore("hub", "serve", "a/a.reply", "b/b.reply", "c/c.reply", code=2)
+    assert all(words in said for words in ("ignoring a/a.reply", "ignoring c/c.reply", "is already running"))
+
+
+def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
+    (folder := federation.folder / "d").mkdir()
+    join_federation(federation.hub.invite(["d"], folder / "invitation"), "d", folder / "site.yaml")
+    federation.hub.admit([folder / "d.reply"])
+    assert hub.poll("d", states="ready") == ()
+    (offer,) = hub.poll("a")
+    token, archive = hub.call("a", "fedcore.project", offer=offer)
+    assert archive == hub.job.archive.read_bytes()
+    with hub.client(f"{offer.path}/site") as client, pytest.raises(RpcFaultError, match="no site with"):
+        client.call("fedcore.project", (token,))
+    with pytest.raises(RpcFaultError, match="does not name this site"):
+        hub.call("d", "fedcore.project", offer=offer)
+    with pytest.raises(RpcFaultError, match="has not ended"):
+        hub.call("a", "fedcore.results", offer=offer)
+    hub.job.stop()
+    until(lambda: hub.step() or hub.job.read_status().has_ended)
+    with pytest.raises(RpcFaultError, match="has not taken part"):
+        hub.call("a", "fedcore.results", offer=offer)
+    with pytest.raises(RpcFaultError, match="is not owed the final model"):
+        hub.call("a", "fedcore.model", 0, 0, offer=offer)
+
+
+def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
+    """study-live-page-hides-the-sites."""
+    hub.poll("a", states="ready")
+    hub.poll("b", states="waiting")
+    assert "Waiting for b, c" in fedcore("list")
+    hub.poll("c", states="declined", notes="<script>Not\nnow\x9b")
+    why, page = fedcore("why", "study"), hub.page()
+    assert all(
+        line in why.splitlines() for line in ("a is ready", "b has yet to approve", "c has declined", r"c says: <script>Not now\x9b")
+    )
+    assert all("cannot run without c: with up to 4 sites" in text for text in (why, page))
+    assert "<b>b</b> has yet to approve" in page
+    assert "&lt;script&gt;Not now" in page
+    assert "study" not in hub.page(Host="rebound.example.org")
+
+
+@pytest.fixture
+def few_strangers(monkeypatch):
+    monkeypatch.setattr(limits, "_MAX_UNAUTHENTICATED", 4)
+
+
+def test_strangers_cannot_lock_a_site_out(few_strangers, hub):
+    address = urlsplit(hub.federation.invitation.address)
+    with ExitStack() as stack:
+        strangers = [stack.enter_context(socket.create_connection((address.hostname, address.port), timeout=5)) for _ in range(12)]
+        assert all(stranger.recv(1) == b"" for stranger in strangers[:8])
+        assert hub.poll("a")
+
+
+def test_a_port_in_use_is_named(fedcore):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        assert "cannot listen on 127.0.0.1" in fedcore("hub", "serve", "--port", taken.getsockname()[1], "--page-port", 0, code=2)

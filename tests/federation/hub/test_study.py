@@ -1,0 +1,199 @@
+"""Jobs with a real hub and real sites, over TLS. ``python -m bench federation`` adds random kills."""
+
+import json
+from contextlib import closing
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+
+from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
+from bench.resume import BreakingLink
+from fedcore.federation.hub.jobs import list_jobs
+from fedcore.federation.hub.snapshot import add_job
+from support.coordinator import until
+
+PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
+TASK = """
+import json
+from pathlib import Path
+import numpy as np
+from fedcore.tasks import Evaluated, Trained
+
+STEP = np.array(json.loads(Path(__file__).with_name("schema.json").read_text()), "f4")
+
+class task:
+    def __init__(self, context): self.index = context.index
+    def samples(self): return 100
+    def eval_samples(self): return 100
+    def initial_weights(self, seed): return {"w": np.zeros(2, "f4")}
+    def train(self, weights, work): return Trained({"w": weights["w"] + STEP}, 100)
+    def evaluate(self, weights): return Evaluated(100, {"accuracy": 0.75})
+"""
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory):
+    with closing(LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))) as federation:
+        for name in HUB, *federation.sites:
+            federation.start(name)
+        until(federation.hub.read_server)
+        yield federation
+
+
+@pytest.fixture
+def submit(federation, fedcore):
+    def submit(name, spec, *words, task=TASK):
+        write_project(Path(name), spec, {"task.py": task, "schema.json": "[1, 0]"})
+        fedcore("submit", name, "--detach", *words)
+        return list_jobs(federation.hub.jobs)[-1]
+
+    return submit
+
+
+def approve(federation, job, sites="abc", **choices):
+    for site in sites:
+        until(lambda site=site: federation.approve(site, job, **choices))
+
+
+def delivered(federation, site, job):
+    until(lambda: federation.delivered(site, job))
+    return federation.delivered(site, job)
+
+
+def model(folder):
+    return load_file(folder / "model.safetensors")["w"].tolist()
+
+
+def browse(federation, path):
+    return build_opener(ProxyHandler({})).open(federation.hub.read_server().page + path)
+
+
+@pytest.mark.slow
+def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, submit):
+    """study-hub-writes-no-report, study-validation-site-is-skipped, study-invited-sites-reveal-nothing,
+    study-sites-with-different-schemas, and study-second-job-with-the-same-partners.
+    """
+    job = submit("network", PLAIN, "--validation-sites", "c")
+    for older in "network", "b":
+        Path(older, "schema.json").write_text("[0, 1]")
+    approve(federation, job, "a")
+    approve(federation, job, "b", metrics=False)
+    told = ("is queued", "b says: This site will not share loss, accuracy", "c (validation) has yet to approve", "Waiting for c\n")
+    until(lambda: all(map(fedcore("why", "network").__contains__, told)))
+    approve(federation, job, "c")
+    said = fedcore("watch", "network")
+    assert all(words in said for words in ("Succeeded", "test_accuracy 0.750", f"{job.id}/report.html", "will not share")), said
+    assert json.loads((job.path / "summary.json").read_text())["validation_sites"] == ["c"]
+    assert [model(folder) for folder in (job.path, *(delivered(federation, site, job) for site in "abc"))] == [[1, 0]] * 4
+    with browse(federation, f"jobs/{job.id}/") as page:
+        assert page.read() == (job.path / "report.html").read_bytes()
+
+    events = (job.path / "events.jsonl").read_bytes()
+    federation.kill(HUB)
+    (job.path / "status.json").unlink()
+    second = submit("network", PLAIN, "--validation-sites", "c")
+    federation.start(HUB)
+    until(lambda: federation.record("a", second) and job.read_status().has_ended)
+    assert (job.path / "events.jsonl").read_bytes() == events
+    assert "Succeeded" in fedcore("report", job.id)
+    assert f"Stopped {second.id}" in fedcore("stop", "network")
+
+
+@pytest.mark.slow
+def test_everyone_gets_the_table_of_a_regression(federation, fedcore, submit):
+    """study-site-gets-no-regression-table, with secure aggregation."""
+    task = {"entrypoint": "fedcore.analyses.regression:task", "parameters": {"model": "linear", "formula": "age ~ ill"}}
+    strategy = {"entrypoint": "fedcore.analyses.regression:strategy", "methods": ["categories", "column_sums", "derivatives"]}
+    job = submit("fit", {"rounds": 50, "task": task, "strategy": strategy})
+    assert job.read_request().project is None
+    approve(federation, job)
+    assert "Intercept" in fedcore("watch", "fit")
+    for site in "abc":
+        assert (delivered(federation, site, job) / "results/coefficients.csv").read_text() == (
+            job.path / "results/coefficients.csv"
+        ).read_text()
+
+
+@pytest.mark.long
+def test_a_large_upload_passes_the_hub_over_a_link_that_keeps_breaking(tmp_path):
+    with closing(LocalFederation(tmp_path, ["a"])) as own:
+        port, policy = int(own.invitation.address.rpartition(":")[2]), tmp_path / "a/site.yaml"
+        files = {"task.py": TASK.replace("zeros(2,", "zeros(25_000_000,"), "schema.json": "1"}
+        job = add_job(own.hub, write_project(tmp_path / "large", PLAIN, files))
+        own.start(HUB)
+        until(own.hub.read_server)
+        with closing(BreakingLink(port, 30e6)) as link:
+            policy.write_text(policy.read_text().replace(f"127.0.0.1:{port}", f"127.0.0.1:{link.port}"))
+            own.start("a")
+            approve(own, job, "a")
+            assert (load_file(delivered(own, "a", job) / "model.safetensors")["w"] == 1).all()
+            own.close()
+    assert link.breaks >= 6
+
+
+def held(file, index, number):
+    """Return a task whose worker waits in a round for as long as a file exists. It creates FILE.reached."""
+    file.touch()
+    return f"""{TASK}
+    def train(self, weights, work):
+        import time
+        while self.index == {index} and weights["w"][0] == {number - 1} and Path({str(file)!r}).exists():
+            Path({str(file.with_suffix(".reached"))!r}).touch()
+            time.sleep(0.1)
+        return Trained({{"w": weights["w"] + STEP}}, 100)
+"""
+
+
+@pytest.mark.long
+def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, submit, tmp_path):
+    save_file({"w": np.array([0, 5], "f4")}, start := tmp_path / "start.safetensors")
+    job = submit("again", {"rounds": 4}, "--set", f"spec.task.initialWeights={start}", task=held(tmp_path / "hold", 2, 4))
+    approve(federation, job)
+    until((tmp_path / "hold.reached").exists)
+    with browse(federation, f"jobs/{job.id}/news") as news:
+        assert sorted(row[0] for row in json.loads(news.readline().removeprefix(b"data: "))["workers"]) == ["a", "b", "c"]
+    assert "is running" in fedcore("why", "again")
+    fedcore("stop", "again")
+    (tmp_path / "hold").unlink()
+    for site in "abc":
+        delivered(federation, site, job)
+        assert federation.steward(site).job("again").why == "the job has ended: Interrupted"
+    federation.steward("a").tell("again", STEWARD, "Our disk was full.")
+    until(lambda: "a says: Our disk was full." in fedcore("why", "again"))
+    assert "4 rounds" in fedcore("hub", "resume", "again")
+    assert "pass a higher --rounds" in fedcore("hub", "resume", "again", code=2)
+    fedcore("hub", "resume", "again", "--rounds", 5, "--detach")
+    approve(federation, job)
+    for site in "abc":
+        assert model(folder := delivered(federation, site, job)) == [5, 5]
+        assert json.loads((folder / "results/summary.json").read_text())["rounds_completed"] == 5
+
+
+@pytest.mark.long
+def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(federation, fedcore, submit, tmp_path):
+    spec = PLAIN | {"rounds": 4, "quorum": {"percent": 60, "graceSeconds": 60}}
+    job = submit("away", spec, task=held(tmp_path / "hold", 2, 4))
+    approve(federation, job)
+    until((tmp_path / "hold.reached").exists)
+    federation.kill("c")
+    fedcore("watch", "away")
+    assert "c gets the model and the results when it returns" in fedcore("why", "away")
+    federation.kill(HUB)
+    for name in HUB, "c":
+        federation.start(name)
+    assert model(folder := delivered(federation, "c", job)) == [4, 0]
+    assert (folder / "results/report.html").exists()
+    until(lambda: "sites_undelivered" not in json.loads((job.path / "summary.json").read_text()))
+
+
+@pytest.mark.long
+def test_a_job_goes_on_without_a_validation_site_that_declines(federation, fedcore, submit):
+    job = submit("unvalidated", PLAIN, "--validation-sites", "c")
+    approve(federation, job, "ab")
+    until(lambda: federation.record("c", job))
+    federation.steward("c").decline("unvalidated", STEWARD, "Not this year.")
+    assert "Not this year." in fedcore("watch", "unvalidated").partition("✔")[2]
+    assert not (delivered(federation, "c", job) / "results").exists()

@@ -1,0 +1,95 @@
+"""What ``fedcore submit`` sends, and what it refuses before any site is asked."""
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+
+from bench.federation.processes import write_project
+from fedcore.coordinator.startup import StartupError, open_initial
+from fedcore.federation.hub.jobs import list_jobs
+from fedcore.shipping.archive import read_archive
+
+TASK = {"task.py": "raise SystemExit('only a site may import this')\ntask = None\n"}
+STUDY = ("--set", "spec.study.purpose=Testing", "--set", "spec.study.contact=Study office")
+
+
+def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
+    """study-schema-is-not-shipped. The project surrounds the hub, whose files must stay."""
+    files = {"schema.json": "{}", "rows.csv": "", "runs/1/.lock": "", "runs/1/model.safetensors": "", ".fedcoreignore": "/a\n/b\n/c\n"}
+    write_project(federation.folder, {}, TASK | files | {"requirements.txt": "polars\n"})
+    said = fedcore("submit", ".", "--detach", "--set", "metadata.name=study")
+    assert "4 files: requirements.txt, rows.csv, schema.json, task.py" in said
+    assert "look like data: rows.csv" in said
+    assert "these metrics: loss, accuracy, roc_auc" in said
+    assert "The hub is not running" in said
+    Path("schema.json").write_text("[]")
+    fedcore("submit", "job.yaml", "--detach", "--set", "metadata.name=study")
+    jobs = list_jobs(federation.hub.jobs)
+    archives = [read_archive(job.archive.read_bytes(), job.read_request().project.sha256) for job in jobs]
+    assert [archive["schema.json"].content for archive in archives] == [b"{}", b"[]"]
+    assert jobs[0].read_request().project.requirements == ("polars",)
+    assert jobs[1].id in fedcore("why", "study")
+    assert "has not started" in fedcore("report", code=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("spec", "files", "words", "message"),
+    [
+        ({"study": {}}, {}, [], "spec.study.purpose: missing"),
+        ({"study": {"purpose": "Testing"}}, {}, [], "spec.study.contact: missing"),
+        ({}, {}, ["--sites", "a,b"], "fewer than 3 sites"),
+        ({}, {}, ["--sites", "a,b,e"], "e has not joined"),
+        ({}, {}, ["--sites", "a,b,c", "--validation-sites", "c"], 'the name "c"'),
+        ({}, {}, ["--set", "spec.workers.replicas=8"], "each site gets one worker"),
+        ({"workers": {"evaluators": 1}}, {}, [], "--validation-sites"),
+        ({"aggregation": {"maxNorm": 1}}, {}, [], "use spec.aggregation.clipNorm"),
+        ({"workers": {"code": {"mayDiffer": ["load.py"]}}}, {}, [], "only to installed code"),
+        ({"security": {"tls": False}}, {}, [], "always uses TLS"),
+        ({"suspend": True}, {}, [], "only to a cluster"),
+        ({}, {}, ["--set", "spec.task.initialWeights=none.safetensors"], "No such file"),
+        ({}, {}, ["--set", "spec.task.entrypoint=task:tusk"], "task.py has no tusk"),
+        ({}, {"statistics.py": "task = 1"}, ["--set", "spec.task.entrypoint=statistics:task"], "standard library; rename yours"),
+        ({}, {"task.py": "def task(:"}, [], "task.py:1:"),
+        ({}, {"old.pyc": ""}, [], "nobody can review"),
+        ({}, {".fedcoreignore": "task.py"}, [], "the task needs task.py"),
+        ({}, {"task.py": "from net import task", "net.py": "", ".gitignore": "net.py"}, [], "the task needs net.py"),
+    ],
+)
+def test_a_mistake_is_named_and_nothing_is_queued(federation, fedcore, spec, files, words, message):
+    write_project(Path("study"), spec, TASK | files)
+    assert message in fedcore("submit", "study", "--detach", *words, code=2)
+    assert not list(federation.hub.jobs.iterdir())
+
+
+def test_the_example_tables_of_a_template_are_refused(fedcore):
+    """study-join-accepts-a-job-that-cannot-start."""
+    fedcore("init", "fit", "--template", "glm")
+    assert "spec.task.parameters.table: this names the example tables" in fedcore("submit", "fit", "--detach", *STUDY, code=2)
+
+
+def test_a_script_is_sent_like_a_task(fedcore):
+    write_project(Path("study"), {"task": {"script": {"path": "train.py"}}}, {"train.py": "import net", "net.py": ""})
+    assert "2 files: net.py, train.py" in fedcore("submit", "study", "--detach")
+
+
+def test_a_site_that_has_not_replied_is_not_left_out_silently(fedcore):
+    fedcore("init", "study")
+    fedcore("hub", "invite", "d")
+    assert "d has not joined" in fedcore("submit", "study", "--detach", *STUDY, code=2)
+    fedcore("submit", "study", "--detach", "--sites", "a,b,c", *STUDY)
+
+
+def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, fedcore):
+    write_project(Path("study"), {"task": {"entrypoint": "task:task", "initialWeights": "start.safetensors"}}, TASK)
+    save_file({"w": np.random.default_rng(0).random(2**20, "f4")}, start := Path("study/start.safetensors"))
+    assert "1 file: task.py" in fedcore("submit", "study", "--detach")
+    (job,) = list_jobs(federation.hub.jobs)
+    task, content = job.read_request().parse().spec.task, start.read_bytes()
+    save_file({"w": np.zeros(1)}, start)
+    assert (task.initial_weights_sha256, (job.path / task.initial_weights).read_bytes()) == (hashlib.sha256(content).hexdigest(), content)
+    with pytest.raises(StartupError, match="but initialWeightsSha256 is"):
+        open_initial(start, Path(), task.initial_weights_sha256)

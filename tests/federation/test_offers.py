@@ -1,0 +1,72 @@
+"""What a hub offers reaches only the site that asks, and nobody on the way can change it."""
+
+import json
+
+import pytest
+
+from fedcore.federation.offers import Offer, read_offers, sign_offers
+from fedcore.protocol.auth.keys import Challenger, create_site_key, prove, public_text, read_site_key
+from fedcore.spec import Site
+from fedcore.spec.loading import parse_job
+
+HUB = Challenger("a key for this test, and for no other")
+
+
+@pytest.fixture
+def hospital(tmp_path):
+    create_site_key(tmp_path / "hospital.key")
+    return read_site_key(tmp_path / "hospital.key")
+
+
+@pytest.fixture
+def offer(hospital):
+    spec = {
+        "rounds": 3,
+        "task": {"entrypoint": "study:task", "parameters": {"rate": "0.1"}},
+        "security": {"secureAggregation": {"mode": "off"}},
+        "workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "1-4", "publicKey": public_text(hospital)}]},
+        "workload": {"maxEpochs": 2},
+    }
+    job = parse_job({"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "metadata": {"name": "study"}, "spec": spec}, source="a")
+    return Offer.of(job.spec, job.spec.workers.sites[0], uid="u1", name=job.name, coordinator_key=HUB.public)
+
+
+def asking(key, name="hospital"):
+    return prove(key, name, 0, 0, HUB.challenge("why").nonce, HUB.public)
+
+
+def test_a_site_reads_what_the_hub_offers(hospital, offer):
+    token = asking(hospital)
+    assert HUB.asks(token, "hospital", public_text(hospital))
+    (read,) = read_offers(HUB.public, token, sign_offers(HUB, token, [offer]))
+    assert read == offer
+    assert (read.indexes, read.epochs, read.rounds, read.parameters) == ((1,), 2, 3, {"rate": "0.1"})
+
+
+def test_a_changed_or_repeated_answer_is_refused(hospital, offer):
+    token = asking(hospital)
+    answer = sign_offers(HUB, token, [offer])
+    for wrong in ({**answer, "jobs": answer["jobs"].replace("0.1", "0.2")}, {**answer, "signature": "x"}, {}):
+        with pytest.raises(ValueError, match="not signed"):
+            read_offers(HUB.public, token, wrong)
+    with pytest.raises(ValueError, match="not signed"):
+        read_offers(HUB.public, asking(hospital), answer)
+
+
+def test_the_token_that_asks_for_jobs_takes_no_slot_and_the_other_way_round(hospital, offer):
+    site = Site(name="hospital", indexes="0", public_key=public_text(hospital))
+    assert HUB.identify(asking(hospital), [site]) is None
+    place = prove(hospital, "hospital", 0, 1, HUB.challenge("why").nonce, HUB.public)
+    assert HUB.identify(place, [site]) is not None
+    assert not HUB.asks(place, site.name, site.public_key)
+    assert not HUB.asks(asking(hospital, "bank"), site.name, site.public_key)
+
+
+def test_the_hash_is_of_what_the_site_was_told(offer):
+    claimed = json.loads(offer.model_dump_json(by_alias=True)) | {"epochs": 9}
+    assert claimed["specSha256"] == offer.spec_sha256 != Offer.model_validate(claimed).spec_sha256
+    assert offer.model_copy(update={"phase": "Running", "uid": "u2"}).spec_sha256 == offer.spec_sha256
+
+
+def test_an_approval_covers_the_slots(offer):
+    assert offer.model_copy(update={"indexes": (0, 1)}).spec_sha256 != offer.spec_sha256

@@ -1,0 +1,43 @@
+"""What is seen in a pod."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedcore.jobs.kubernetes.pods import summarize_pods
+from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, waiting
+
+
+@pytest.mark.parametrize(
+    ("raw", "fields"),
+    [
+        pytest.param(up(3, 2), {"index": 3, "attempt": 2, "ready": True, "started": True, "role": "worker"}, id="ready"),
+        pytest.param(up(), {"index": None, "role": "coordinator"}, id="the coordinator"),
+        pytest.param(pod(0), {"started": False, "waits_for": "", "over": False}, id="on its way"),
+        pytest.param(waiting(0, reason="ContainerCreating"), {"waits_for": ""}, id="no trouble yet"),
+        pytest.param(waiting(0, reason="ImagePullBackOff", message="x"), {"waits_for": "ImagePullFailed", "message": "x"}, id="image"),
+        pytest.param(waiting(0, reason="CreateContainerConfigError"), {"waits_for": "CreateContainerConfigError"}, id="another trouble"),
+        pytest.param(unschedulable(0, message="full"), {"waits_for": "Unschedulable", "message": "full"}, id="no node"),
+        pytest.param(ended(0), {"over": True, "started": True}, id="ended"),
+        pytest.param(
+            pod(0, phase="Failed", reason="Evicted", message="low\non \x1bdisk"),
+            {"over": True, "message": "low on \\x1bdisk"},
+            id="evicted",
+        ),
+        pytest.param(
+            pod(0, initContainerStatuses=[{"name": "fetch", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]),
+            {"waits_for": "CrashLoopBackOff"},
+            id="init",
+        ),
+        pytest.param(state(0, running={"startedAt": "x"}), {"started": True, "ready": False}, id="runs and is not registered"),
+    ],
+)
+def test_a_pod_as_it_is_seen(raw, fields):
+    (seen,) = summarize_pods([raw], UID)
+    assert {name: getattr(seen, name) for name in fields} == fields
+
+
+def test_what_is_not_the_jobs_is_not_seen():
+    strange = pod(0)
+    strange["metadata"]["labels"] = {}
+    assert summarize_pods([strange, up(uid="another")], UID) == ()

@@ -1,0 +1,108 @@
+"""The summary: its keys, and how it speaks of ends that the coordinator did not write down."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.runs.summary import End, describe_caveats, summarize
+from support.events import make_event
+
+
+def test_a_finished_run(two_rounds):
+    assert summarize(two_rounds, run_dir=Path("/runs/a")) == {
+        "schema": 1,
+        "job": "mnist",
+        "aggregation": "fedavg",
+        "run_id": "r1",
+        "phase": "Succeeded",
+        "reason": "Completed",
+        "message": "",
+        "exit_code": 0,
+        "rounds_completed": 2,
+        "rounds_target": 2,
+        "metrics": {"accuracy": 0.875, "loss": 0.5, "f1": 0.8},
+        "duration_s": 4.0,
+        "quorum": {"required": 2, "rounds_with_quorum": 2},
+        "updates": {"accepted": 4, "late": 1, "duplicate": 1, "rejected": 1},
+        "workers_left_out": [],
+        "workers_unfinished": {},
+        "worker_restarts": 1,
+        "coordinator_restarts": 0,
+        "bytes": {"sent": 1610, "received": 2020},
+        "run_dir": "/runs/a",
+    }
+
+
+def test_a_failed_run_after_a_resume(resumed):
+    summary = summarize(resumed, run_dir=Path("/runs/a"))
+    assert (summary["phase"], summary["reason"], summary["exit_code"]) == ("Failed", "QuorumLost", 3)
+    assert summary["rounds_completed"] == summary["quorum"]["rounds_with_quorum"] == 1
+    assert summary["metrics"] is None
+    assert summary["coordinator_restarts"] == 1
+    assert summary["bytes"] == {"sent": 1010, "received": 920}
+
+
+def test_a_job_that_grew_while_it_ran(two_rounds):
+    two_rounds.insert(-1, make_event("spec_changed", 4, rounds=9, workers=4, required=3))
+    summary = summarize(two_rounds, run_dir=Path("/runs/a"))
+    assert (summary["rounds_target"], summary["quorum"]["required"]) == (9, 3)
+
+
+def test_metrics_of_an_older_version_are_not_those_of_the_final_model(two_rounds):
+    events = [event for event in two_rounds if getattr(event, "version", None) != 2]
+    assert summarize(events, run_dir=Path("/runs/a"))["metrics"] is None
+
+
+def test_an_unfinished_run_is_interrupted(two_rounds):
+    summary = summarize(two_rounds[:-1], run_dir=Path("/runs/a"), worker_restarts=5)
+    assert (summary["phase"], summary["reason"], summary["exit_code"]) == ("Interrupted", "Interrupted", 130)
+    assert summary["worker_restarts"] == 5
+
+
+def test_a_run_that_never_started_has_the_supervisors_word():
+    end = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, "exit 1")
+    summary = summarize([], run_dir=Path("/runs/a"), job="mnist", end=end)
+    assert (summary["job"], summary["reason"], summary["exit_code"], summary["duration_s"]) == ("mnist", "CoordinatorFailed", 1, 0.0)
+
+
+def test_the_events_own_end_wins_over_the_supervisors(two_rounds):
+    end = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, "exit 1")
+    assert summarize(two_rounds, run_dir=Path("/runs/a"), end=end)["reason"] == "Completed"
+
+
+def test_a_worker_whose_only_update_was_late_is_left_out():
+    events = [
+        make_event("run_started", job="j", run_id="r", rounds=2, workers=2, required=1),
+        make_event("round_opened", round=1, required=1),
+        make_event("update", round=1, worker="worker-0"),
+        make_event("round_closed", round=1, outcome="quorum"),
+        make_event("round_opened", round=2, required=1),
+        make_event("update", round=1, worker="worker-1", result="stale"),
+        make_event("update", round=2, worker="worker-0"),
+        make_event("round_closed", round=2, outcome="quorum"),
+    ]
+    assert summarize(events, run_dir=Path("/runs/a"))["workers_left_out"] == ["worker-1"]
+
+
+def test_workers_without_an_update_are_named():
+    events = [
+        make_event("run_started", job="j", run_id="r", rounds=1, workers=4, required=2),
+        make_event("worker_registered", worker="worker-2", attempt=1, kind="new", samples=5),
+        make_event("worker_registered", worker="site-a", attempt=1, kind="new", samples=5),
+        make_event("round_opened", round=1, required=2, participants=2),
+        make_event("update", round=1, worker="site-a", result="accepted"),
+        make_event("update", round=1, worker="worker-0", result="accepted"),
+        make_event("round_closed", round=1, outcome="quorum", accepted=2, required=2),
+    ]
+    summary = summarize(events, run_dir=Path("/runs/a"))
+    assert summary["workers_left_out"] == ["worker-1", "worker-2"]
+    assert describe_caveats(summary) == ["worker-1, worker-2 took part in 0 of 1 round: their data is not in this model"]
+    assert not describe_caveats({**summary, "workers_left_out": []})
+
+
+def test_workers_that_could_not_finish_are_named_with_the_reason(two_rounds):
+    two_rounds.insert(-1, make_event("finish_failed", 4, worker="worker-1", reason="OSError at task.py:9"))
+    summary = summarize(two_rounds, run_dir=Path("/runs/a"))
+    assert (summary["phase"], summary["workers_unfinished"]) == ("Succeeded", {"worker-1": "OSError at task.py:9"})
+    assert describe_caveats(summary) == ["worker-1 (OSError at task.py:9) could not finish with the final model"]
