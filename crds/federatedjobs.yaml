@@ -98,9 +98,7 @@ spec:
                         pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$
                         maxLength: 256
                       args:
-                        description: 'Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker''s index, the number
-
-                          of workers, the worker''s data path, the number of epochs in the whole job, and ``spec.seed``.'
+                        description: Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker's index, the number of workers, the worker's data path, the number of epochs in the whole job, and ``spec.seed``.
                         type: array
                         maxItems: 64
                         default: []
@@ -128,9 +126,7 @@ spec:
                       type: string
                       maxLength: 4096
                   initialWeights:
-                    description: 'Safetensors file with the initial global model, on the coordinator''s machine. Relative paths are resolved against the job file. If
-
-                      unset, a worker initializes the model.'
+                    description: Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If unset, a worker initializes the model.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -145,15 +141,11 @@ spec:
                     pattern: ^[a-z][a-z0-9_-]*$
                     maxLength: 63
                   disclosure:
-                    description: 'What the task''s outputs can show, as its author declares it to the sites: only aggregates, or single records. If unset, noisy with
-
-                      ``privacy``, detailed if a strategy calls methods other than ``train``, and otherwise aggregate. Built-in analyses know their level.'
+                    description: 'What the task''s outputs can show, as its author declares it to the sites: only aggregates, or single records. If unset, noisy with ``privacy``, detailed if a strategy calls methods other than ``train``, and otherwise aggregate. Built-in analyses know their level.'
                     type: string
                     enum: [aggregate, detailed]
                   stallSeconds:
-                    description: 'Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill.
-
-                      If unset, ten times the worker''s longest earlier call and at least 60 s, or a day for its first. It may be changed at any time.'
+                    description: Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill. If unset, ten times the worker's longest earlier call and at least 60 s, or a day for its first. It may be changed at any time.
                     type: integer
                     minimum: 1
                     maximum: 31536000
@@ -169,9 +161,7 @@ spec:
                 type: object
                 properties:
                   entrypoint:
-                    description: 'Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers'' image.
-
-                      If unset, the strategy of ``task.analysis``.'
+                    description: Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in the project or the workers' image. If unset, the strategy of ``task.analysis``.
                     type: string
                     pattern: ^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$
                     maxLength: 256
@@ -184,9 +174,7 @@ spec:
                       type: string
                       maxLength: 4096
                   methods:
-                    description: 'Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping,
-
-                      baselines and scripts.'
+                    description: Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping, baselines and scripts.
                     type: array
                     minItems: 1
                     maxItems: 16
@@ -270,9 +258,7 @@ spec:
                     type: boolean
                 required: [configMaps, sha256]
               rounds:
-                description: 'Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it.
-
-                  If unset, the limit of ``task.analysis``, or none in a job that only evaluates. Other jobs must set it.'
+                description: Number of rounds to train. Can be increased while the job runs, or after it has succeeded, which continues it. If unset, the limit of ``task.analysis``, or none in a job that only evaluates. Other jobs must set it.
                 type: integer
                 minimum: 1
                 maximum: 100000
@@ -289,11 +275,7 @@ spec:
                     minimum: 1
                     maximum: 1000
                   evaluators:
-                    description: 'Number of workers that evaluate without training, for a central test set or an external validation site. They have the highest
-
-                      indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``. If all workers are
-
-                      evaluators, the job only evaluates ``task.initialWeights``.'
+                    description: Number of workers that evaluate without training, for a central test set or an external validation site. They have the highest indexes and are included in ``replicas``, but not in the quorum. Their metrics get the prefix ``test_``. If all workers are evaluators, the job only evaluates ``task.initialWeights``.
                     type: integer
                     minimum: 0
                     maximum: 100
@@ -397,9 +379,7 @@ spec:
                     minLength: 1
                     maxLength: 253
                   sites:
-                    description: 'Organizations that run their own workers. No pods are created for their slots. ``fedcore run`` starts all workers locally, to test
-
-                      the job.'
+                    description: Organizations that run their own workers. No pods are created for their slots. ``fedcore run`` starts all workers locally, to test the job.
                     type: array
                     maxItems: 64
                     default: []
@@ -451,19 +431,13 @@ spec:
                           maxLength: 128
                         x-kubernetes-list-type: atomic
                   maxSamples:
-                    description: 'Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker''s weight in the mean,
-
-                      which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all
-
-                      others together, unless the mean is not weighted by samples.'
+                    description: Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker's weight in the mean, which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all others together, unless the mean is not weighted by samples.
                     type: integer
                     minimum: 1
                     maximum: 536870912
                     exclusiveMaximum: true
                   maxInitialBytes:
-                    description: 'Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that
-
-                      the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, 2147483648 (2 GiB).'
+                    description: Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, 2147483648 (2 GiB).
                     type: integer
                     minimum: 1
                     maximum: 1099511627776
@@ -492,9 +466,7 @@ spec:
                   roundTimeoutSeconds: 600
                 properties:
                   percent:
-                    description: 'Percentage of the selected workers whose updates a round needs, rounded up. If unset, 75. With secure aggregation, the default is
-
-                      raised to what the protocol needs, and to 100 in a job with up to four sites.'
+                    description: Percentage of the selected workers whose updates a round needs, rounded up. If unset, 75. With secure aggregation, the default is raised to what the protocol needs, and to 100 in a job with up to four sites.
                     type: integer
                     minimum: 1
                     maximum: 100
@@ -508,9 +480,7 @@ spec:
                     description: 'Time that a round waits for the remaining workers after reaching its quorum.
 
 
-                      If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a live worker that cannot be given less
-
-                      work, or is uploading a masked update.'
+                      If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a live worker that cannot be given less work, or is uploading a masked update.'
                     type: integer
                     minimum: 0
                     maximum: 3600
@@ -554,9 +524,7 @@ spec:
                     maximum: 1000
                     default: 1.0
                   minEpochs:
-                    description: 'Minimum number of epochs that a policy assigns. If unset, 0.1. With secure aggregation, the default is at least half of ``epochs``,
-
-                      because much smaller updates would not hide a large one, and ``epochs`` for a built-in analysis, which always reads all rows.'
+                    description: Minimum number of epochs that a policy assigns. If unset, 0.1. With secure aggregation, the default is at least half of ``epochs``, because much smaller updates would not hide a large one, and ``epochs`` for a built-in analysis, which always reads all rows.
                     type: number
                     minimum: 0.01
                     maximum: 1000
@@ -582,9 +550,7 @@ spec:
                     maximum: 10000
                     default: 1
                   metric:
-                    description: 'The main metric, such as ``roc_auc`` or ``test_accuracy``. The global model with its best value is kept as best.safetensors. If
-
-                      unset, ``accuracy`` or another well-known metric that the task reports.'
+                    description: The main metric, such as ``roc_auc`` or ``test_accuracy``. The global model with its best value is kept as best.safetensors. If unset, ``accuracy`` or another well-known metric that the task reports.
                     type: string
                     minLength: 1
                     maxLength: 64
@@ -605,9 +571,7 @@ spec:
                     type: number
                     minimum: 0
                   baselines:
-                    description: 'After the last round, each worker also trains alone for as many rounds and epochs, and evaluates both models on its own data. A
-
-                      simulation also trains on the pooled data, and evaluates each client''s model on each client''s data.'
+                    description: After the last round, each worker also trains alone for as many rounds and epochs, and evaluates both models on its own data. A simulation also trains on the pooled data, and evaluates each client's model on each client's data.
                     type: boolean
                     default: false
                 x-kubernetes-validations:
@@ -626,9 +590,7 @@ spec:
                   compareUpdates: false
                 properties:
                   algorithm:
-                    description: '``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without the smallest and largest values, which is
-
-                      robust to a few bad updates. The result does not depend on the order of arrival.'
+                    description: '``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without the smallest and largest values, which is robust to a few bad updates. The result does not depend on the order of arrival.'
                     type: string
                     enum: [fedavg, trimmedmean]
                     default: fedavg
@@ -637,13 +599,7 @@ spec:
                     type: string
                     enum: [fedavgm, fedadagrad, fedadam, fedyogi]
                   parameters:
-                    description: 'Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end
-
-                      (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and
-
-                      ``momentum`` (0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not
-
-                      for ``fedadagrad``) and ``tau`` (0.001).'
+                    description: Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
                     type: object
                     maxProperties: 16
                     default: {}
@@ -651,11 +607,7 @@ spec:
                       type: string
                       maxLength: 256
                   maxNorm:
-                    description: 'Maximum L2 norm of an update''s delta from the global model, over all trained tensors. A larger update is rejected with the reason
-
-                      ``norm``. By default, a value is rejected only if it is 2**100 times larger than both 1 and every value of its tensor in the global
-
-                      model.'
+                    description: Maximum L2 norm of an update's delta from the global model, over all trained tensors. A larger update is rejected with the reason ``norm``. By default, a value is rejected only if it is 2**100 times larger than both 1 and every value of its tensor in the global model.
                     type: number
                     minimum: 0
                   clipNorm:
@@ -676,13 +628,7 @@ spec:
                   download: weights
                 properties:
                   upload:
-                    description: '``weights``: the new weights, unchanged. ``bfloat16`` and ``int8``: the quantized delta, in half or a quarter of the bytes of
-
-                      float32. The rounding error is added to the worker''s next update (error feedback). ``fixed32``, ``fixed40`` and ``fixed64``: only
-
-                      with secure aggregation, the bits per value of the tensors that ``exactBytes`` does not cover. If unset, ``weights``, or ``fixed40``
-
-                      with secure aggregation, which keeps at least 28 bits of each tensor''s largest delta.'
+                    description: '``weights``: the new weights, unchanged. ``bfloat16`` and ``int8``: the quantized delta, in half or a quarter of the bytes of float32. The rounding error is added to the worker''s next update (error feedback). ``fixed32``, ``fixed40`` and ``fixed64``: only with secure aggregation, the bits per value of the tensors that ``exactBytes`` does not cover. If unset, ``weights``, or ``fixed40`` with secure aggregation, which keeps at least 28 bits of each tensor''s largest delta.'
                     type: string
                     enum: [weights, bfloat16, int8, fixed32, fixed40, fixed64]
                   download:
@@ -691,9 +637,7 @@ spec:
                     enum: [weights, bfloat16, int8]
                     default: weights
                   exactBytes:
-                    description: 'With secure aggregation: bytes of an upload to spend on float tensors that are summed exactly, smallest first. A float32 value takes
-
-                      40 bytes and a float64 value 268. Integers are always exact. If unset, 4194304 (4 MiB).'
+                    description: 'With secure aggregation: bytes of an upload to spend on float tensors that are summed exactly, smallest first. A float32 value takes 40 bytes and a float64 value 268. Integers are always exact. If unset, 4194304 (4 MiB).'
                     type: integer
                     minimum: 0
                     maximum: 1073741824
@@ -758,9 +702,7 @@ spec:
                         minLength: 1
                         maxLength: 253
                       url:
-                        description: 'Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can
-
-                          continue on any machine. A volume is then not needed.'
+                        description: Location of this run in object storage, ``s3://BUCKET/PREFIX``. It holds checkpoints, events and results, so that a coordinator can continue on any machine. A volume is then not needed.
                         type: string
                         pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
                         maxLength: 400
@@ -874,9 +816,7 @@ spec:
                         type: string
                         enum: ['off', required]
                       colluding:
-                        description: 'Number of organizations that may collude with the coordinator without learning an individual update. A higher value requires more
-
-                          members to respond before a sum can be unmasked. In a job without sites, each worker counts as one organization.'
+                        description: Number of organizations that may collude with the coordinator without learning an individual update. A higher value requires more members to respond before a sum can be unmasked. In a job without sites, each worker counts as one organization.
                         type: integer
                         minimum: 0
                         maximum: 100
@@ -892,11 +832,7 @@ spec:
                 type: object
                 properties:
                   unit:
-                    description: 'The unit of privacy. ``record``: one sample of one worker, which adds the noise itself. ``patient``: likewise, all of its samples
-
-                      that belong to one person. ``client``: all data of one worker or simulated client. The coordinator then adds the noise, and has to be
-
-                      trusted.'
+                    description: 'The unit of privacy. ``record``: one sample of one worker, which adds the noise itself. ``patient``: likewise, all of its samples that belong to one person. ``client``: all data of one worker or simulated client. The coordinator then adds the noise, and has to be trusted.'
                     type: string
                     enum: [record, patient, client]
                     default: record

@@ -6,6 +6,7 @@ A template is a folder with a job that runs out of the box. The project gets its
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import shlex
@@ -30,10 +31,21 @@ _TABLES_ROW = "| `site-*.csv` | a made-up table for each site; replace them with
 
 
 def templates() -> dict[str, str]:
-    """Return each template's description by name, with the default template first. It is the first line of its code or job.yaml."""
+    """Return each template's description by name, with the default template first."""
     jobs = sorted(_FOLDER.glob("*/job.yaml"), key=lambda path: (path.parent.name != DEFAULT, path))
     files = [next(job.parent.glob("*.py"), job) for job in jobs]
-    return {path.parent.name: path.read_text(encoding="utf-8").partition("\n")[0].strip('"#. ') for path in files}
+    return {path.parent.name: _description(path) for path in files}
+
+
+def _description(file: Path) -> str:
+    """Return the first paragraph of a module's docstring, or the first comment of a job file."""
+    text = file.read_text(encoding="utf-8")
+    if file.suffix == ".py":
+        docstring = ast.get_docstring(ast.parse(text)) or ""
+        summary = docstring.partition("\n\n")[0]
+    else:
+        summary = text.partition("\n")[0].removeprefix("#")
+    return " ".join(summary.split()).removesuffix(".")
 
 
 def job_name(folder: str) -> str:

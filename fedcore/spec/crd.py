@@ -92,8 +92,13 @@ def _resolved(schema: Mapping[str, Any], definitions: Mapping[str, Schema]) -> S
         elif "anyOf" in found:
             target = next(one for one in found.pop("anyOf") if one.get("type") != "null")
         else:
-            return found
+            break
         found = {**target, **found}
+    if "description" in found:
+        # `kubectl explain` wraps the text itself, but would keep the line breaks of a docstring.
+        paragraphs = found["description"].split("\n\n")
+        found["description"] = "\n\n".join(" ".join(text.split()) for text in paragraphs)
+    return found
 
 
 def _without_nulls(value: Any) -> Any:
